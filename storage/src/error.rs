@@ -76,16 +76,16 @@ pub enum OpenError {
         /// The format version that this program supports.
         supported: u32,
     },
-    /// An intact snapshot uses a feature that only a later release supports.
-    #[error("{} has {what} that this program does not know; use the program that wrote it", path.display())]
+    /// An intact snapshot, segment or frame uses a feature that only a later release supports.
+    #[error("{} has {what} that this program does not know; use the later version that wrote it", path.display())]
     Unsupported {
         /// The file.
         path: PathBuf,
         /// The unsupported feature.
         what: &'static str,
     },
-    /// The directory has no NODE file, so no log was ever opened in it (offline checks only).
-    #[error("{} holds no log; nothing was ever acknowledged from it", path.display())]
+    /// The directory has no NODE file, and no sign of a used log (offline checks only).
+    #[error("{} holds no log; check the path, and that its volume is mounted", path.display())]
     Empty {
         /// The directory.
         path: PathBuf,
@@ -102,8 +102,8 @@ pub enum OpenError {
         /// The option, its value and the allowed range.
         what: String,
     },
-    /// A file system call failed.
-    #[error("cannot {op} {}; fix the cause and start again", path.display())]
+    /// A file system call failed, or the path is not a data directory. The files may be intact.
+    #[error("cannot {op} {}{}", path.display(), unless_explained(source, "; fix the cause and start again"))]
     Io {
         /// The operation that failed.
         op: &'static str,
@@ -117,6 +117,11 @@ pub enum OpenError {
 impl OpenError {
     pub(crate) fn damaged(path: &Path, offset: u64, what: impl Into<String>) -> Self {
         Self::Damaged(Damage { path: path.to_owned(), offset, entry: None, what: what.into() })
+    }
+
+    /// A frame of the segment at `path` is of a later format.
+    pub(crate) fn later_frame(path: &Path) -> Self {
+        Self::Unsupported { path: path.to_owned(), what: "a record format" }
     }
 
     /// An adapter for `map_err`.
@@ -184,9 +189,30 @@ pub enum ReadError {
         /// The requested entry.
         index: Index,
     },
-    /// The entry's bytes changed on disk after they were synced.
-    #[error("damaged: {0}; {ADVICE}")]
+    /// The entry's bytes changed on disk after they were synced. The variant also stands for a read that failed for another
+    /// cause, such as a lack of memory, and its message then speaks of no damage.
+    #[error("{}", describe(.0))]
     Damaged(Damage),
+}
+
+/// How [`Damage::what`] begins in a [`ReadError`] whose bytes may be intact. That enum cannot get a variant for it.
+pub(crate) const NOT_READ: &str = "the system refused a read";
+
+fn describe(damage: &Damage) -> String {
+    match damage.what.starts_with(NOT_READ) {
+        true => format!("{damage}; fix the cause and start again"),
+        false => format!("damaged: {damage}; {ADVICE}"),
+    }
+}
+
+/// The text of an I/O error that has its own advice.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Explained(pub(crate) String);
+
+/// `advice`, unless `source` has its own.
+pub(crate) fn unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
+    if source.get_ref().is_some_and(|inner| inner.is::<Explained>()) { "" } else { advice }
 }
 
 fn holder(pid: Option<u32>) -> String {

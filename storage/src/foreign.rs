@@ -6,7 +6,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::OpenError;
+use crate::error::{OpenError, lacks_descriptors};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lock_file::{self, Content};
 use crate::{aside, boots, names, node_file, segment};
@@ -51,7 +51,14 @@ pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenEr
         |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node(&names) || has_segment(&names));
     let is_ours = taken.iter().any(|name| is_recognized(fs, &dir.join(name)))
         || [aside::DAMAGED, aside::PART].into_iter().any(is_quarantine);
-    Ok((!is_ours).then(|| dir.join(first)))
+    let path = dir.join(first);
+    match (!is_ours).then(|| fs.open(&path, false)) {
+        // A file that could not be looked at may be ours.
+        Some(Err(error)) if error.kind() == io::ErrorKind::PermissionDenied || lacks_descriptors(&error) => {
+            Err(OpenError::io("open", &path)(error))
+        }
+        opened => Ok(opened.map(|_| path)),
+    }
 }
 
 /// Whether `dir` has a log, or a part of one. Changes nothing.
@@ -86,10 +93,13 @@ fn is_needed(name: &str) -> bool {
 fn is_recognized<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.ends_with(boots::FILE_NAME) {
         true => boots::read(fs, path).is_some(),
-        false => {
-            head(fs, path).is_some_and(|head| MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes())))
-        }
+        false => head(fs, path).is_some_and(|head| has_magic(&head)),
     }
+}
+
+/// Whether `head` is how a file of a data directory begins.
+pub(crate) fn has_magic(head: &[u8]) -> bool {
+    MAGICS.iter().any(|magic| head.starts_with(magic.as_bytes()))
 }
 
 /// Each binary file of a node has zeros among its first bytes. One that was cut short before them still begins as a magic does.

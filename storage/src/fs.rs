@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
+use crate::kind::Kind;
+
 /// An open file with positioned reads and writes. Offsets are absolute; there is no cursor.
 #[expect(clippy::len_without_is_empty, reason = "a file's length is asked for, never whether it has one")]
 pub trait File: Send + Sync + 'static {
@@ -151,6 +153,11 @@ pub trait Fs: Clone + Send + Sync + 'static {
     /// Why synced data in `dir` may not survive a power cut, if a reason is known.
     fn fleeting(&self, _dir: &Path) -> Option<String> {
         None
+    }
+
+    /// What `path` is. `None`: there is nothing, or this file system cannot tell. Changes nothing.
+    fn identify(&self, _path: &Path) -> io::Result<Option<Kind>> {
+        Ok(None)
     }
 
     /// Bytes that may still be written below `dir`; `u64::MAX` if the file system reports no limit.

@@ -40,8 +40,10 @@ pub mod fs;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod fuzz_targets;
+mod kind;
 mod lock_file;
 mod lsn;
+mod media;
 #[cfg(any(test, feature = "model"))]
 #[doc(hidden)]
 pub mod model;
@@ -69,6 +71,7 @@ mod wal;
 pub use aside::{DAMAGED, clear_aside, set_aside};
 pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError};
 pub use foreign::{foreign_file, has_log};
+pub use kind::Kind;
 pub use lsn::Lsn;
 pub use node_file::{Identity, disk_of, identity_of};
 pub use options::{Options, segment_bytes};

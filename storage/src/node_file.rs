@@ -139,12 +139,18 @@ pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
     let path = dir.join(NAME);
     let file = fs.open(&path, false).map_err(OpenError::io("open", &path))?;
     let len = file.len().map_err(OpenError::io("read", &path))?;
-    if len != LEN as u64 {
-        return Err(OpenError::damaged(&path, len.min(LEN as u64), format!("{len} bytes instead of {LEN}")));
+    let wrong_length =
+        || OpenError::damaged(&path, len.min(LEN as u64), format!("{len} bytes instead of {LEN}"));
+    if len < LEN as u64 {
+        return Err(wrong_length());
     }
     let mut bytes = [0; LEN];
     read_exact_at(&file, &mut bytes, 0).map_err(OpenError::io("read", &path))?;
-    NodeFile::decode(&bytes, &path)
+    match NodeFile::decode(&bytes, &path) {
+        // A later format may be longer.
+        Ok(_) | Err(OpenError::Damaged(_)) if len > LEN as u64 => Err(wrong_length()),
+        decoded => decoded,
+    }
 }
 
 /// Reads NODE and checks that `dir` still has the id `disk`. An operator may have moved the directory from under a running node

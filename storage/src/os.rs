@@ -5,10 +5,12 @@
 mod base;
 mod dir;
 mod holders;
+mod identify;
 mod lock;
 mod map;
 mod mounts;
 mod overlay;
+mod owner;
 mod sync;
 
 use std::fs;
@@ -20,10 +22,15 @@ use std::sync::Arc;
 use base::{Base, TempName};
 use bytes::Bytes;
 pub use dir::{DirFile, OsDir, anchored};
+#[doc(hidden)]
+pub use identify::{STDIN, open_stream, unnamed_file};
 pub use lock::{OsLock, lock_holder, stays_open_here};
+#[doc(hidden)]
+pub use owner::{Owner, check_writable};
 use rustix::process::{Resource, getrlimit};
 
 use crate::fs::{Claim, File, Fs, LockError, Mapped};
+use crate::kind::Kind;
 
 /// The host's file system. Each call resolves its path anew; [`OsDir`] holds on to a directory.
 #[derive(Clone, Copy, Debug, Default)]
@@ -157,6 +164,10 @@ impl Fs for OsFs {
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
         mounts::fleeting(&Base::CURRENT.open_dir(dir).ok()?)
+    }
+
+    fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
+        identify::path(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {

@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use crate::aside::DAMAGED;
 use crate::fs::{Claim, File, Fs, LockError, Mapped};
+use crate::kind::Kind;
 
 /// A file system that limits the size of each directory.
 #[derive(Clone, Copy, Debug)]
@@ -153,6 +154,10 @@ impl<F: Fs> Fs for Quota<F> {
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
         self.inner.fleeting(dir)
+    }
+
+    fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
+        self.inner.identify(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {

@@ -259,6 +259,20 @@ pub(crate) fn read_frame<'a>(seed: &Seed, rest: &'a [u8], offset: u64) -> Found<
     Found::Valid(Frame { kind, earlier, position, durable, payload, payload_crc })
 }
 
+/// Whether the frame at `offset` has an intact header, and a kind or fields that this release never writes. It is neither torn nor
+/// damaged then. Only for the offset at which a frame must begin: other bytes may pass for a header by chance.
+pub(crate) fn is_later(seed: &Seed, file: &[u8], offset: u64) -> bool {
+    let rest = usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default();
+    let Some(header) = rest.first_chunk::<HEADER>() else { return false };
+    seed.header_crc(offset, &header[..36]) == le32(header, 36)
+        && match read_frame(seed, rest, offset) {
+            Found::Valid(frame) => frame.record().is_err(),
+            Found::Bad { kind: Some(1), .. } => claimed_len(header) as u64 != OPEN_LEN,
+            Found::Bad { kind: Some(2..=7), .. } | Found::Zero => false,
+            Found::Bad { .. } => true,
+        }
+}
+
 /// The frame length that `header` claims, unverified.
 pub(crate) fn claimed_len(header: &[u8]) -> usize {
     header.first_chunk::<HEADER>().map_or(HEADER, |header| {
@@ -357,7 +371,7 @@ impl<'a> Frame<'a> {
         frame_len(self.payload.len() as u64)
     }
 
-    /// Decodes the frame. An error means valid checksums but invalid fields: damage, or a later format.
+    /// Decodes the frame. An error means valid checksums but invalid fields: a later format.
     pub(crate) fn record(&self) -> Result<Record<'a>, String> {
         let wrong = || {
             format!(

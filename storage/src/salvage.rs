@@ -6,13 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 
 use crate::error::{Damage, OpenError};
-use crate::fs::{Claim, File, Fs, read_exact_at};
+use crate::fs::{Claim, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
+use crate::media::{self, ReadFailure};
 use crate::node_file::{self, Identity};
 use crate::record::{self, Found, Frame, Record, Seed};
 use crate::recover;
@@ -33,6 +35,12 @@ pub struct Salvaged<F: Fs> {
     piece: Piece,
     pieces: u64,
     next: Lsn,
+    /// Frames that may have been entries are lost after the last known entry.
+    has_lost_end: bool,
+    /// The segment that the last SEAL leads to, until it is found.
+    sealed_to: Option<SegmentId>,
+    /// Why an entry that may be intact was not read.
+    failure: Option<OpenError>,
     kept: Vec<Entry>,
     /// Caches the segment from which the last entry was read.
     loaded: Option<(SegmentId, Seed, Vec<u8>)>,
@@ -55,8 +63,10 @@ struct Place {
 /// Scans the log in `dir`. Entries whose payload begins with `keep` are loaded at once, see [`Salvaged::kept`].
 ///
 /// # Errors
-/// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`] and [`OpenError::Io`], never [`OpenError::Damaged`].
+/// [`OpenError::InUse`], [`OpenError::Empty`], [`OpenError::Version`], [`OpenError::Unsupported`] and [`OpenError::Io`], never
+/// [`OpenError::Damaged`].
 pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenError> {
+    crate::kind::expect_log(&fs, dir)?;
     let lock = recover::take_lock(&fs, dir, Claim::Look)?;
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let ids: Vec<SegmentId> = names.iter().filter_map(|name| segment::parse_file_name(name)).collect();
@@ -83,14 +93,18 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
         piece,
         pieces,
         next,
+        has_lost_end: false,
+        sealed_to: None,
+        failure: None,
         kept,
         loaded,
         _lock: lock,
     };
     for id in ids {
-        if let Some((header, bytes)) = load(&log.fs, &log.dir, id) {
+        if let Some((header, bytes)) = load(&log.fs, &log.dir, id)? {
+            log.sealed_to.take_if(|next| *next == id);
             log.disk.get_or_insert(header.disk);
-            log.scan(id, &Seed::new(&header), &bytes, end, keep);
+            log.scan(id, &Seed::new(&header), &bytes, end, keep)?;
         }
     }
     Ok(log)
@@ -115,6 +129,16 @@ impl<F: Fs> Salvaged<F> {
     /// Why the log would not open. A damaged snapshot is detected only when it is read.
     pub fn damage(&self) -> Option<&Damage> {
         self.damage.as_ref()
+    }
+
+    /// Whether damage may have destroyed entries after the [`last`](Self::last) one, together with every trace of their indexes.
+    pub fn has_lost_end(&self) -> bool {
+        self.damage.is_some() && (self.has_lost_end || self.sealed_to.is_some())
+    }
+
+    /// The error, if [`entry`](Self::entry) has returned `None` for a cause other than damage, such as a lack of memory.
+    pub fn take_failure(&mut self) -> Option<OpenError> {
+        self.failure.take()
     }
 
     /// The highest term found in the log.
@@ -149,7 +173,8 @@ impl<F: Fs> Salvaged<F> {
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
         let at = self.places.get(&index)?.at?;
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
-            let (header, bytes) = load(&self.fs, &self.dir, at.segment_id())?;
+            let loaded = load(&self.fs, &self.dir, at.segment_id());
+            let (header, bytes) = loaded.map_err(|error| self.failure = Some(error)).ok()??;
             self.loaded = Some((at.segment_id(), Seed::new(&header), bytes));
         }
         let (_, seed, bytes) = self.loaded.as_ref()?;
@@ -162,9 +187,19 @@ impl<F: Fs> Salvaged<F> {
     }
 
     /// Processes every frame of a segment before `end`, and skips the damage between them.
-    fn scan(&mut self, id: SegmentId, seed: &Seed, bytes: &[u8], end: Lsn, keep: u8) {
+    fn scan(
+        &mut self,
+        id: SegmentId,
+        seed: &Seed,
+        bytes: &[u8],
+        end: Lsn,
+        keep: u8,
+    ) -> Result<(), OpenError> {
         let mut offset = HEADER_LEN;
         while id.at(offset) < end && offset < bytes.len() as u64 {
+            if id.at(offset) == self.next && self.damage.is_some() && record::is_later(seed, bytes, offset) {
+                return Err(OpenError::later_frame(&self.dir.join(segment::file_name(id))));
+            }
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read(seed, bytes, offset) {
                 Found::Valid(frame) => {
@@ -184,6 +219,7 @@ impl<F: Fs> Salvaged<F> {
                 Found::Zero | Found::Bad { .. } => STEP,
             };
         }
+        Ok(())
     }
 
     /// Starts a new piece if there is a gap before the frame at `at`.
@@ -193,6 +229,8 @@ impl<F: Fs> Salvaged<F> {
             _ => at == self.next,
         };
         if !follows {
+            // No entry is as short as SYNCED.
+            self.has_lost_end |= at.0.saturating_sub(self.next.0) > record::SYNCED_LEN;
             self.pieces += 1;
             self.piece = Piece(self.pieces);
         }
@@ -211,6 +249,7 @@ impl<F: Fs> Salvaged<F> {
                 }
                 open.snapshot.into_iter().for_each(|snapshot| self.know(snapshot.position));
                 self.know(open.last);
+                (self.has_lost_end, self.sealed_to) = (false, None);
             }
             Ok(Record::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
             Ok(Record::Truncate(to)) => self.cut(to.index),
@@ -226,7 +265,8 @@ impl<F: Fs> Salvaged<F> {
                 }
                 self.know(mark.snapshot.position);
             }
-            Ok(Record::Synced | Record::Seal { .. }) | Err(_) => {}
+            Ok(Record::Seal { next }) => self.sealed_to = Some(next),
+            Ok(Record::Synced) | Err(_) => {}
         }
     }
 
@@ -237,6 +277,7 @@ impl<F: Fs> Salvaged<F> {
         self.term = self.term.max(position.term);
         let place = Place { term: position.term, piece: self.piece, at };
         self.places.extend(indexes.map(|index| (Index(index), place)));
+        (self.has_lost_end, self.sealed_to) = (false, None);
     }
 
     /// Records that an entry existed at `position`, even if its frame was not found.
@@ -266,23 +307,45 @@ fn entry(frame: &Frame<'_>) -> Entry {
     Entry { position, payload: Bytes::copy_from_slice(frame.payload), payload_crc }
 }
 
-/// Loads a segment, with zeros for unreadable sectors. `None` if its header is lost, and with it the salt that its frames need.
-fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Option<(Header, Vec<u8>)> {
-    let file = fs.open(&dir.join(segment::file_name(id)), false).ok()?;
-    let mut bytes = vec![0; file.len().ok().filter(|len| *len <= segment::CAPACITY_MAX)? as usize];
+/// Loads a segment, with zeros for lost sectors. `None` if its header is lost, and with it the salt that its frames need.
+fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Result<Option<(Header, Vec<u8>)>, OpenError> {
+    let path = dir.join(segment::file_name(id));
+    let mut bytes = match fs.open(&path, false).and_then(|file| read_what_is_left(&file)) {
+        Ok(bytes) => bytes,
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+        Err(error) => match ReadFailure::from(error) {
+            // The file system has lost the inode.
+            ReadFailure::Media(_) if fs.open(&path, false).is_err() => return Ok(None),
+            ReadFailure::Media(error) | ReadFailure::Other(error) => {
+                return Err(OpenError::io("read", &path)(error));
+            }
+        },
+    };
+    let Some(block) = bytes.get_mut(..HEADER_LEN as usize) else { return Ok(None) };
+    // The rest of the header block is padding: ignore damage there.
+    block[segment::FIELDS_LEN..].fill(0);
+    Ok(Header::decode(block).ok().filter(|header| header.id == id).map(|header| (header, bytes)))
+}
+
+/// The whole file, with zeros for lost sectors; nothing if it is too long for a segment.
+fn read_what_is_left(file: &impl File) -> io::Result<Vec<u8>> {
+    let is_lost = |buf: &mut [u8], at| match media::read(file, buf, at) {
+        Ok(()) => Ok(false),
+        Err(ReadFailure::Media(_)) => Ok(true),
+        Err(ReadFailure::Other(error)) => Err(error),
+    };
+    let length = Some(file.len()?).filter(|length| *length <= segment::CAPACITY_MAX);
+    let mut bytes = vec![0; length.unwrap_or(0) as usize];
     for (part, at) in bytes.chunks_mut(PART).zip((0..).step_by(PART)) {
-        if read_exact_at(&file, part, at).is_err() {
+        if is_lost(part, at)? {
             for (sector, at) in part.chunks_mut(SECTOR).zip((at..).step_by(SECTOR)) {
-                if read_exact_at(&file, sector, at).is_err() {
+                if is_lost(sector, at)? {
                     sector.fill(0);
                 }
             }
         }
     }
-    // The rest of the header block is padding: ignore damage there.
-    bytes.get_mut(segment::FIELDS_LEN..HEADER_LEN as usize)?.fill(0);
-    let header = Header::decode(bytes.get(..HEADER_LEN as usize)?).ok().filter(|header| header.id == id)?;
-    Some((header, bytes))
+    Ok(bytes)
 }
 
 const PART: usize = 1 << 20;

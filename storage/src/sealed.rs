@@ -8,9 +8,10 @@ use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
 
-use crate::error::{Damage, ReadError};
+use crate::error::{Damage, NOT_READ, ReadError};
 use crate::fs::Mapped;
 use crate::lsn::SegmentId;
+use crate::media::ReadFailure;
 use crate::record::{self, Found, Record, Seed, read_frame};
 use crate::types::{Entry, Index};
 
@@ -169,9 +170,14 @@ impl SealedSegment {
         let damaged = |entry, what: String| {
             Err(ReadError::Damaged(Damage { path: self.path.clone(), offset, entry, what }))
         };
-        let bytes = match frame_at(offset as usize) {
+        let bytes = match frame_at(offset as usize).map_err(ReadFailure::from) {
             Ok(bytes) => bytes,
-            Err(error) => return damaged(None, format!("entry {index} cannot be read: {error}")),
+            Err(ReadFailure::Media(error)) => {
+                return damaged(None, format!("entry {index} cannot be read: {error}"));
+            }
+            Err(ReadFailure::Other(error)) => {
+                return damaged(None, format!("{NOT_READ} of entry {index}: {error}"));
+            }
         };
         let frame = match read_frame(&self.seed, &bytes, offset) {
             Found::Valid(frame) => frame,

@@ -59,6 +59,8 @@ pub(crate) struct Header {
 pub(crate) enum HeaderError {
     /// Written by another version of this format.
     Version(u32),
+    /// Intact, with values that only a later version writes.
+    Later,
     /// Corrupt.
     Bad(&'static str),
 }
@@ -86,15 +88,15 @@ impl Header {
         if crc32fast::hash(&fields[..60]) != u32_at(fields, 60) {
             return Err(HeaderError::Bad("the segment header does not match its checksum"));
         }
-        if fields[0..8] != MAGIC {
+        if fields[0..7] != MAGIC[0..7] {
             return Err(HeaderError::Bad("this is not a segment: wrong magic"));
         }
         // Check the version before the other fields: a later version may have moved them.
         if u32_at(fields, 8) != VERSION {
             return Err(HeaderError::Version(u32_at(fields, 8)));
         }
-        if u64::from(u32_at(fields, 12)) != HEADER_LEN || u32_at(fields, 56) != 0 {
-            return Err(HeaderError::Bad("the segment header has values that are never written"));
+        if fields[7] != MAGIC[7] || u64::from(u32_at(fields, 12)) != HEADER_LEN || u32_at(fields, 56) != 0 {
+            return Err(HeaderError::Later);
         }
         if *rest != [0; HEADER_LEN as usize - FIELDS_LEN] {
             return Err(HeaderError::Bad("the segment header is not followed by zeros"));

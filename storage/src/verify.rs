@@ -9,8 +9,8 @@ use crate::node_file::Identity;
 use crate::record::{self, Found, kind_name};
 use crate::recover::{self, Survey};
 use crate::segment::HEADER_LEN;
-use crate::snapshot;
 use crate::types::{HardState, Position, SnapshotId};
+use crate::{kind, snapshot};
 
 /// A file that was verified and is intact.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -69,8 +69,10 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
 /// Checks a directory as [`crate::open`] does, without changing it. Calls `report` for each intact file.
 ///
 /// # Errors
-/// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log.
+/// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log;
+/// [`OpenError::Io`], with its [`Kind`](crate::Kind) in words, if it is something else than a data directory.
 pub fn verify<F: Fs>(fs: F, dir: &Path, mut report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
+    kind::expect_log(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
     crate::forgot::check(&fs, dir)?;
     let survey = recover::survey(&fs, dir)?;
@@ -154,6 +156,7 @@ pub enum DumpLine {
 /// # Errors
 /// As [`verify`], but only for NODE and segment headers: a damaged frame is shown, and is not an error.
 pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<(), OpenError> {
+    kind::expect_log(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
     let survey = recover::survey(&fs, dir)?;
     for &id in survey.segments.keys() {
@@ -173,6 +176,9 @@ pub fn dump<F: Fs>(fs: F, dir: &Path, mut show: impl FnMut(DumpLine)) -> Result<
                     offset += frame.len();
                 }
                 Found::Zero => break None,
+                Found::Bad { .. } if record::is_later(&segment.seed, &segment.bytes, offset) => {
+                    break Some("a record of a later format");
+                }
                 Found::Bad { what, .. } => break (segment.written_from(offset) > 0).then_some(what),
             }
         };

@@ -13,7 +13,7 @@ use rustix::fs::{
 };
 use rustix::io::{Errno, retry_on_intr};
 
-use super::{OsFile, OsFs, OsTemp, sync};
+use super::{OsFile, OsFs, OsTemp, owner, sync};
 use crate::fs::Fs;
 use crate::temp_names;
 
@@ -37,11 +37,17 @@ impl Drop for TempName {
     }
 }
 
+impl From<fs::File> for Base {
+    fn from(dir: fs::File) -> Self {
+        Self(Some(Arc::new(dir.into())))
+    }
+}
+
 impl Base {
     pub(super) const CURRENT: Self = Self(None);
 
     pub(super) fn of(dir: &Path) -> io::Result<Self> {
-        Ok(Self(Some(Arc::new(Self::CURRENT.open_dir(dir)?.into()))))
+        Self::CURRENT.open_dir(dir).map(Self::from)
     }
 
     fn fd(&self) -> BorrowedFd<'_> {
@@ -51,7 +57,8 @@ impl Base {
     /// `mode` is for a file that the call creates.
     pub(super) fn open_with(&self, path: &Path, flags: OFlags, mode: Mode) -> io::Result<fs::File> {
         let flags = flags | OFlags::CLOEXEC | OFlags::NOCTTY;
-        Ok(retry_on_intr(|| openat(self.fd(), path, flags, mode))?.into())
+        let opened = retry_on_intr(|| openat(self.fd(), path, flags, mode));
+        Ok(opened.map_err(|error| owner::explain(self.fd(), path, error.into()))?.into())
     }
 
     pub(super) fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
@@ -72,7 +79,7 @@ impl Base {
             }
             match mkdirat(self.fd(), dir, Mode::from_raw_mode(0o777)) {
                 Ok(()) | Err(Errno::EXIST) => {}
-                Err(error) => return Err(error.into()),
+                Err(error) => return Err(owner::explain(self.fd(), dir, error.into())),
             }
         }
         // Sync even if the directory existed: the process that created it may have been killed before this sync.

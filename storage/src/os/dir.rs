@@ -13,6 +13,7 @@ use super::lock::{self, Request};
 use super::overlay::{Overlay, Shadow};
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{Claim, File, Fs, LockError, Mapped};
+use crate::kind::Kind;
 
 /// As [`OsFs`], but one directory is opened by the first call that finds it. From then on, every path that begins with its path
 /// leads into that directory, whatever is renamed, and wherever a symbolic link or the current directory points.
@@ -193,6 +194,10 @@ impl Fs for OsDir {
     fn fleeting(&self, dir: &Path) -> Option<String> {
         let Place { base, path, .. } = self.place(dir).ok().filter(|place| place.overlay.is_none())?;
         mounts::fleeting(&base.open_dir(path).ok()?)
+    }
+
+    fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
+        OsFs.identify(path)
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {

@@ -4,7 +4,7 @@
 //! each range is first populated, which returns an error instead, and then copied at once. No slice of the map is returned,
 //! because its holder might touch it much later.
 //!
-//! Only Linux can populate a range. Other systems use positioned reads.
+//! Only Linux can populate a range. Other systems use positioned reads, and so does Linux for a range that it fails to populate.
 #![allow(unsafe_code)] // mmap cannot be had without it; the argument stands beside the call
 
 use std::fs::File;
@@ -32,7 +32,9 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     // not change.
     match unsafe { Mmap::map(&file) } {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
-        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => Ok(Arc::new(Populated(map))),
+        Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
+            Ok(Arc::new(Populated(map, Named::of(&file))))
+        }
         // No kernel support, or no room for another map: fall back to positioned reads.
         Ok(_) | Err(_) => Ok(Arc::new(Positioned::new(file)?)),
     }
@@ -40,7 +42,7 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
 
 /// A map of which only a range that was just populated may be touched.
 #[cfg(target_os = "linux")]
-struct Populated(Mmap);
+struct Populated(Mmap, Option<Named>);
 
 #[cfg(target_os = "linux")]
 impl Mapped for Populated {
@@ -51,14 +53,40 @@ impl Mapped for Populated {
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         let end = offset.saturating_add(length).min(self.len());
         let offset = offset.min(end);
-        match self.0.advise_range(Advice::PopulateRead, offset, end - offset) {
-            Ok(()) => Ok(Bytes::copy_from_slice(&self.0[offset..end])),
+        let Err(error) = self.0.advise_range(Advice::PopulateRead, offset, end - offset) else {
+            return Ok(Bytes::copy_from_slice(&self.0[offset..end]));
+        };
+        match self.1.as_ref().and_then(Named::reopen) {
+            // The cause may be a lack of memory. Only a read tells whether the bytes are lost.
+            Some(file) => Positioned { file, length: self.len() }.read(offset, length),
             // EFAULT means that touching the range would have raised SIGBUS.
-            Err(error) if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
+            None if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
                 Err(io::Error::other("the disk cannot read it, or the file was cut short"))
             }
-            Err(error) => Err(error),
+            None => Err(error),
         }
+    }
+}
+
+/// The name and inode of a mapped file, which holds no descriptor.
+#[cfg(target_os = "linux")]
+struct Named(std::path::PathBuf, (u64, u64));
+
+#[cfg(target_os = "linux")]
+impl Named {
+    fn of(file: &File) -> Option<Self> {
+        let path = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
+        Some(Self(path.ok()?, Self::inode(file)?))
+    }
+
+    fn inode(file: &File) -> Option<(u64, u64)> {
+        use std::os::unix::fs::MetadataExt;
+        file.metadata().ok().map(|found| (found.dev(), found.ino()))
+    }
+
+    /// The same file, if it still has its name.
+    fn reopen(&self) -> Option<File> {
+        File::open(&self.0).ok().filter(|file| Self::inode(file) == Some(self.1))
     }
 }
 
@@ -119,6 +147,19 @@ mod tests {
         let file = tempfile::tempfile().unwrap();
         let open = file.as_raw_fd();
         assert_eq!(Positioned::new(file).unwrap().file.as_raw_fd(), open);
+    }
+
+    #[cfg(target_os = "linux")]
+    #[test]
+    fn a_file_is_reopened_only_while_its_name_leads_to_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("segment");
+        let file = File::create(&path).unwrap();
+        let named = Named::of(&file).unwrap();
+        assert!(named.reopen().is_some());
+        std::fs::remove_file(&path).unwrap();
+        File::create(&path).unwrap();
+        assert!(named.reopen().is_none());
     }
 
     /// Touching the map there would end this process.

@@ -78,6 +78,7 @@ fn unborn<F: Fs>(
         let behind = if id == SegmentId::FIRST { HEADER_LEN + OPEN_LEN } else { HEADER_LEN };
         // The first test suffices for a directory in use; the second scans the whole file.
         let used = matches!(record::read(&seed, &bytes, behind), Found::Valid(_))
+            || record::is_later(&seed, &bytes, behind)
             || record::highest_promise(&seed, &bytes, behind).is_some();
         if header.disk != node.disk || begins != (id == SegmentId::FIRST) || used {
             return Ok(None);

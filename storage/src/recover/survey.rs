@@ -3,9 +3,10 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Damage, OpenError, is_no_space};
+use crate::error::{OpenError, is_no_space};
 use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lsn::SegmentId;
+use crate::media::{self, ReadFailure};
 use crate::node_file::{self, Identity, NodeFile};
 use crate::record::{self, Found, Open, Record, Seed};
 use crate::segment::{self, HEADER_LEN, Header, HeaderError};
@@ -135,9 +136,12 @@ fn look_at<F: Fs>(fs: &F, path: PathBuf, id: SegmentId, node: &NodeFile) -> Resu
         let what = format!("made for directory {}, this one is {}", header.disk, node.disk);
         return Err(OpenError::damaged(&path, 0, what));
     }
-    // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
     let mut head = vec![0; (HEADER_LEN + record::OPEN_LEN) as usize];
     read_at(&file, &path, &mut head)?;
+    if record::is_later(&Seed::new(&header), &head, HEADER_LEN) {
+        return Err(OpenError::later_frame(&path));
+    }
+    // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
     let open = match record::read(&Seed::new(&header), &head, HEADER_LEN) {
         Found::Valid(frame) => match frame.record() {
             Ok(Record::Open(open)) => Some(open),
@@ -161,6 +165,9 @@ fn read_header(file: &impl File, path: &Path, id: SegmentId) -> Result<Header, O
         Err(HeaderError::Version(found)) => {
             let supported = segment::VERSION;
             return Err(OpenError::Version { path: path.to_owned(), found, supported });
+        }
+        Err(HeaderError::Later) => {
+            return Err(OpenError::Unsupported { path: path.to_owned(), what: "a header format" });
         }
         Err(HeaderError::Bad(what)) => return Err(OpenError::damaged(path, 0, what)),
     };
@@ -188,15 +195,18 @@ pub(super) fn read_segment<F: Fs>(
     Ok((header, bytes))
 }
 
-/// Fills `buf` from the start of the file. A read error is damage that the disk itself detected, and is reported as damage.
+/// Fills `buf` from the start of the file. Bytes that the disk reports as lost are damage.
 fn read_at(file: &impl File, path: &Path, buf: &mut [u8]) -> Result<(), OpenError> {
     const STEP: usize = 1 << 20;
     for (at, piece) in buf.chunks_mut(STEP).enumerate() {
         let offset = (at * STEP) as u64;
-        if let Err(error) = read_exact_at(file, piece, offset) {
-            let offset = first_unreadable(file, piece, offset);
-            let what = format!("cannot be read: {error}");
-            return Err(OpenError::Damaged(Damage { path: path.to_owned(), offset, entry: None, what }));
+        match media::read(file, piece, offset) {
+            Ok(()) => {}
+            Err(ReadFailure::Media(error)) => {
+                let offset = first_unreadable(file, piece, offset);
+                return Err(OpenError::damaged(path, offset, format!("cannot be read: {error}")));
+            }
+            Err(ReadFailure::Other(error)) => return Err(OpenError::io("read", path)(error)),
         }
     }
     Ok(())

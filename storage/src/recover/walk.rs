@@ -148,6 +148,9 @@ fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, O
     if let Some((&id, _)) = begins {
         return Ok(id);
     }
+    if record::is_later(&newest.seed, &newest.bytes, end) {
+        return Err(OpenError::later_frame(&newest.path));
+    }
     // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
     // report.
     let promise = highest_promise(fs, survey, newest, end)?;
@@ -183,16 +186,21 @@ enum Ended {
 }
 
 fn walk_segment(replay: &mut Replay, segment: &Loaded) -> Result<Ended, OpenError> {
+    let is_later = |offset| record::is_later(&segment.seed, &segment.bytes, offset);
     let mut offset = HEADER_LEN;
     loop {
         let frame = match record::read(&segment.seed, &segment.bytes, offset) {
             Found::Valid(frame) => frame,
             Found::Zero => return Ok(Ended::At(offset, AtEnd::Zero)),
+            Found::Bad { .. } if is_later(offset) => return Err(OpenError::later_frame(&segment.path)),
             Found::Bad { kind, position, what } => {
                 return Ok(Ended::At(offset, AtEnd::Bad { kind, position, what }));
             }
         };
         let next = replay.apply(&segment.header, offset, &frame).map_err(|what| {
+            if is_later(offset) {
+                return OpenError::later_frame(&segment.path);
+            }
             let entry = (frame.kind == 4).then_some(frame.position);
             let what = format!("{} frame does not follow: {what}", kind_name(frame.kind));
             OpenError::Damaged(Damage { path: segment.path.clone(), offset, entry, what })

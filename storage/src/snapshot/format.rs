@@ -155,7 +155,8 @@ pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
 
 /// The length that a header claims, checked against the bounds. `start` is at least its first [`HEADER_MIN`] bytes.
 pub(super) fn header_len(start: &[u8]) -> Result<usize, Fault> {
-    if !start.starts_with(&MAGIC) {
+    // The last byte of a magic is a version.
+    if !start.starts_with(&MAGIC[..7]) {
         return Err(Fault::Damaged("the header's magic is not there"));
     }
     let length = u32_at(start, 12)? as usize;
@@ -170,7 +171,7 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), Fault> {
         return Err(Fault::Damaged("the header's checksum does not match"));
     }
     let version = u32_at(bytes, 8)?;
-    if ![VERSION, VERSION_ROSTER].contains(&version) {
+    if !bytes.starts_with(&MAGIC) || ![VERSION, VERSION_ROSTER].contains(&version) {
         return Err(Fault::Unsupported("a format version"));
     }
     if u64_at(bytes, 48)? != 0 || u32_at(bytes, 60)? != 0 {
@@ -186,7 +187,7 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), Fault> {
         _ => (BTreeSet::new(), Bytes::copy_from_slice(members)),
     };
     if u32_at(bytes, bytes.len() - TAIL)? != 0 {
-        return Err(Fault::Damaged("the header's fields are out of order"));
+        return Err(Fault::Unsupported("a header field"));
     }
     let header = Header {
         position: Position { index: Index(u64_at(bytes, 16)?), term: Term(u64_at(bytes, 24)?) },
@@ -219,13 +220,47 @@ pub(super) fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
 }
 
 pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, Fault> {
-    if !bytes.starts_with(&TRAILER_MAGIC) {
+    if !bytes.starts_with(&TRAILER_MAGIC[..7]) {
         return Err(Fault::Damaged("the trailer is not there: the file was cut short or overwritten"));
     }
-    if bytes.len() != TRAILER || !is_sealed(bytes) || u32_at(bytes, 56)? != 0 {
+    if bytes.len() != TRAILER || !is_sealed(bytes) {
         return Err(Fault::Damaged("the trailer's checksum does not match"));
     }
+    if !bytes.starts_with(&TRAILER_MAGIC) || u32_at(bytes, 56)? != 0 {
+        return Err(Fault::Unsupported("a trailer format"));
+    }
     Ok(Trailer { content: u64_at(bytes, 8)?, length: u64_at(bytes, 16)?, digest: array(bytes, 24)? })
+}
+
+/// Whether `head` begins with an intact header of a later format, whose file may have any layout.
+pub(crate) fn is_later(head: &[u8]) -> bool {
+    let header = header_len(head).ok().and_then(|length| head.get(..length));
+    header.is_some_and(|header| matches!(decode_header(header), Err(Fault::Unsupported(_))))
+}
+
+/// Where a file has its trailer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Ending {
+    /// At its end, intact or not.
+    InPlace,
+    /// Before its end, or at the end of a file of another length than it records. No damage of a disk does that.
+    Moved,
+    /// Nowhere, or cut short.
+    Absent,
+}
+
+impl Ending {
+    /// `tail` is the last bytes of a file of `length` bytes.
+    pub(crate) fn of(tail: &[u8], length: u64) -> Self {
+        let mut places = tail.windows(TRAILER).rev().enumerate();
+        match places.find(|(_, bytes)| bytes.starts_with(&TRAILER_MAGIC)) {
+            Some((0, bytes)) if decode_trailer(bytes).ok().is_none_or(|it| it.length == length) => {
+                Self::InPlace
+            }
+            Some(_) => Self::Moved,
+            None => Self::Absent,
+        }
+    }
 }
 
 /// Appends the CRC-32 of `bytes`.
@@ -296,7 +331,8 @@ mod tests {
         damaged(64, &0u64.to_le_bytes(), "out of order");
         damaged(64, &2u64.to_le_bytes(), "out of order");
         damaged(72, &4u64.to_le_bytes(), "out of order");
-        damaged(sound.len() - TAIL, &1u32.to_le_bytes(), "out of order");
+        unsupported(sound.len() - TAIL, &1u32.to_le_bytes());
+        unsupported(7, &[2]);
         assert!(matches!(decode_header(&sound[..sound.len() - 1]), Err(Fault::Damaged(_))));
     }
 
@@ -315,7 +351,7 @@ mod tests {
         damaged(56, &5u32.to_le_bytes(), "does not fit its configuration");
         damaged(56, &0u32.to_le_bytes(), "does not fit its configuration");
         damaged(12, &(HEADER_MAX_LATER as u32 + 1).to_le_bytes(), "out of bounds");
-        damaged(sound.len() - TAIL, &1u32.to_le_bytes(), "out of order");
+        assert!(is_later(&resealed(sound.clone(), sound.len() - TAIL, &[1])) && !is_later(&sound));
         let empty = resealed(with_roster(b""), 8, &2u32.to_le_bytes());
         assert!(decode_header(&empty).is_err(), "three voters are no roster of three bytes");
         let longest = with_roster(&[7; ROSTER_MAX]);

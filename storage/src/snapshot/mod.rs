@@ -23,11 +23,14 @@ mod write;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::lacks_descriptors;
+use crate::error::{lacks_descriptors, unless_explained};
+use crate::media::ReadFailure;
 use crate::types::{ClusterId, Index, Membership, Position, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
-pub(crate) use format::{MAGIC, TRAILER, TRAILER_MAGIC};
+pub(crate) use format::{Ending, MAGIC, TRAILER, TRAILER_MAGIC, is_later};
+#[doc(hidden)]
+pub use read::Arriving;
 pub(crate) use read::verify_recorded;
 pub use read::{Content, Reader, read_header, verify, verify_file};
 pub use write::{Receiver, SYNC_STEP, Writer};
@@ -45,17 +48,14 @@ pub struct Header {
 
 /// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
 const OPEN: &str = "open";
+const READ: &str = "read";
 const MAKE: &str = "make a temporary file for";
 
 /// Why a snapshot file could not be written or read.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
     /// The file is corrupt or incomplete. It is left untouched.
-    #[error(
-        "damaged snapshot {} at byte {offset}: {what}; keep the file, and restore a backup, or rebuild a member of a \
-         cluster from the others",
-        path.display()
-    )]
+    #[error("{} is damaged at byte {offset}: {what}; keep the file, and use another copy", path.display())]
     Damaged {
         /// The file.
         path: PathBuf,
@@ -65,12 +65,8 @@ pub enum SnapshotError {
         /// Which check failed.
         what: &'static str,
     },
-    /// A read failed: damage that the disk itself detected.
-    #[error(
-        "cannot read snapshot {} at byte {offset}; keep the file, and restore a backup, or rebuild a member of a cluster \
-         from the others",
-        path.display()
-    )]
+    /// The disk reports the bytes as lost. A read that fails for another cause is [`SnapshotError::Io`].
+    #[error("the disk cannot read {} at byte {offset}; keep the file, and use another copy", path.display())]
     Unreadable {
         /// The file.
         path: PathBuf,
@@ -80,7 +76,7 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// The snapshot file does not exist.
-    #[error("no snapshot file {}; check the path, or use another copy", path.display())]
+    #[error("{} does not exist; check the path, or use another copy", path.display())]
     Missing {
         /// The file that should be there.
         path: PathBuf,
@@ -134,7 +130,7 @@ pub enum SnapshotError {
     },
     /// A file system call failed. If [`SnapshotError::is_final`], what reached the disk is unknown: stop and reopen the
     /// directory.
-    #[error("cannot {op} {}; check the disk", path.display())]
+    #[error("cannot {op} {}{}", path.display(), advice(source))]
     Io {
         /// The operation that failed, as a verb phrase.
         op: &'static str,
@@ -158,7 +154,7 @@ impl SnapshotError {
         match self {
             // A failed open or create leaves nothing behind. A directory that could not be opened for its sync is synced when the
             // same snapshot is published again.
-            Self::Io { op, source, .. } => ![OPEN, MAKE].contains(op) && !lacks_descriptors(source),
+            Self::Io { op, source, .. } => ![OPEN, READ, MAKE].contains(op) && !lacks_descriptors(source),
             Self::Failed { .. } => true,
             Self::Damaged { .. }
             | Self::Unreadable { .. }
@@ -179,9 +175,21 @@ impl SnapshotError {
         }
     }
 
+    fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
+        match failure {
+            ReadFailure::Media(source) => Self::Unreadable { path: path.into(), offset, source },
+            ReadFailure::Other(source) => Self::Io { op: READ, path: path.into(), source },
+        }
+    }
+
     fn damaged(path: &Path, offset: u64, what: &'static str) -> Self {
         Self::Damaged { path: path.to_path_buf(), offset, what }
     }
+}
+
+fn advice(source: &io::Error) -> &'static str {
+    let is_shortage = lacks_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
+    unless_explained(source, if is_shortage { "; fix the cause and try again" } else { "; check the disk" })
 }
 
 /// The name of the snapshot of `position`: `snap-<index>-<term>.snap`, 16 hexadecimal digits each.

@@ -13,7 +13,8 @@ use super::format::{
     open_chunk,
 };
 use super::{Header, OPEN, SnapshotError, file_name, parse_file_name};
-use crate::fs::{File, Fs, Mapped, read_exact_at};
+use crate::fs::{File, Fs, Mapped};
+use crate::media;
 use crate::types::SnapshotId;
 
 /// A verified, memory-mapped snapshot. The file may be unlinked while the reader exists.
@@ -59,7 +60,14 @@ impl Reader {
     /// # Errors
     /// As [`verify`].
     pub fn open_file<F: Fs>(fs: &F, path: &Path) -> Result<Self, SnapshotError> {
-        let file = open(fs, path)?;
+        Self::of_file(open(fs, path)?, path)
+    }
+
+    /// As [`Reader::open_file`], for a file that is open already. Errors call it `path`.
+    ///
+    /// # Errors
+    /// As [`verify`].
+    pub fn of_file(file: impl File, path: &Path) -> Result<Self, SnapshotError> {
         let checked = check(&file, path)?;
         Self::map(path.to_path_buf(), file, checked)
     }
@@ -101,14 +109,11 @@ impl Reader {
     /// Up to `length` raw bytes of the file from `offset` on, to be sent to a peer's [`super::Receiver`]. Blocks on the disk.
     ///
     /// # Errors
-    /// [`SnapshotError::Unreadable`]: the bytes have become unreadable since the file was verified.
+    /// [`SnapshotError::Unreadable`]: the bytes have become unreadable since the file was verified. [`SnapshotError::Io`]:
+    /// the read failed for another cause.
     pub fn read(&self, offset: u64, length: usize) -> Result<Bytes, SnapshotError> {
         let at = usize::try_from(offset).unwrap_or(usize::MAX);
-        self.map.read(at, length).map_err(|source| SnapshotError::Unreadable {
-            path: self.path.clone(),
-            offset,
-            source,
-        })
+        self.map.read(at, length).map_err(|error| SnapshotError::read(&self.path, offset, error.into()))
     }
 
     /// As [`Reader::read`], and verifies every chunk that overlaps the range.
@@ -297,12 +302,15 @@ impl Check {
             return Err(SnapshotError::damaged(
                 &self.path,
                 length,
-                "the file is too short for a header and a trailer",
+                "the file is cut short, too short for a header and a trailer",
             ));
         };
-        let trailer =
-            decode_trailer(self.read(file, end, TRAILER)?).map_err(|fault| self.fault(end, fault))?;
-        let (header, roster, header_len) = self.header(file, end)?;
+        let trailer = decode_trailer(self.read(file, end, TRAILER)?).map_err(|fault| self.fault(end, fault));
+        let (trailer, (header, roster, header_len)) = match (trailer, self.header(file, end)) {
+            // A later format may end in any way.
+            (_, Err(later @ SnapshotError::Unsupported { .. })) => return Err(later),
+            (trailer, header) => (trailer?, header?),
+        };
         let layout = Layout::of(length, header_len)
             .filter(|layout| trailer.length == length && trailer.content == layout.content)
             .ok_or_else(|| {
@@ -315,9 +323,9 @@ impl Check {
     /// `length` bytes at `offset`; at most a chunk with its checksum.
     fn read(&mut self, file: &impl File, offset: u64, length: usize) -> Result<&[u8], SnapshotError> {
         let buffer = self.buffer.get_mut(..length).unwrap_or_default();
-        match read_exact_at(file, buffer, offset) {
+        match media::read(file, buffer, offset) {
             Ok(()) => Ok(buffer),
-            Err(source) => Err(SnapshotError::Unreadable { path: self.path.to_path_buf(), offset, source }),
+            Err(failure) => Err(SnapshotError::read(&self.path, offset, failure)),
         }
     }
 
@@ -352,6 +360,33 @@ impl Check {
             Fault::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
             Fault::Unsupported(what) => SnapshotError::Unsupported { path: self.path.to_path_buf(), what },
         }
+    }
+}
+
+/// Verifies the chunks of a snapshot file whose length is not known yet, so that a stream of other bytes is stopped early.
+pub struct Arriving(Check);
+
+impl Arriving {
+    /// Errors call the file `path`.
+    pub fn new(path: &Path) -> Self {
+        Self(Check::new(path))
+    }
+
+    /// Verifies the header and the chunks that end by `end`, which is before the file's last chunk.
+    ///
+    /// # Errors
+    /// As [`verify`].
+    pub fn verify_up_to(&mut self, file: &impl File, end: u64) -> Result<(), SnapshotError> {
+        let check = &mut self.0;
+        // No header is longer than a chunk.
+        if check.layout.is_none() && end >= CHUNK_STEP as u64 {
+            let (.., header) = check.header(file, end)?;
+            check.layout = Some(Layout { header, content: u64::MAX, chunks: u64::MAX });
+        }
+        while let Some(layout) = check.layout.filter(|layout| layout.chunk(check.next + 1).0 <= end) {
+            check.chunk(file, &layout)?;
+        }
+        Ok(())
     }
 }
 

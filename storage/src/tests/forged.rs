@@ -301,8 +301,6 @@ fn header_refused(at: usize, value: &[u8], words: &str) {
 #[test]
 fn a_sealed_segment_header_has_only_values_that_are_written() {
     header_refused(0, b"OTHERMAP", "wrong magic");
-    header_refused(12, &1u32.to_le_bytes(), "never written");
-    header_refused(56, &1u32.to_le_bytes(), "never written");
     header_refused(48, &12u64.to_le_bytes(), "never written");
     header_refused(48, &((1u64 << 30) + 8).to_le_bytes(), "never written");
     header_refused(48, &8193u64.to_le_bytes(), "never written");
@@ -391,15 +389,47 @@ fn a_payload_has_exactly_its_fields() {
     assert_eq!(frame(8, Position::ZERO, &[]), Err(true));
 }
 
+/// Checks that the log is neither opened, verified nor salvaged, and is not called damaged.
+fn is_of_a_later_format(fs: &ModelFs) {
+    let dir = Path::new(DIR);
+    let (verified, salvaged) = (crate::verify(fs.kill(), dir, drop), crate::salvage(fs.kill(), dir, KEEP));
+    for error in [open_model(fs).err(), verified.err(), salvaged.err()] {
+        assert!(
+            matches!(error, Some(OpenError::Unsupported { .. } | OpenError::Version { .. })),
+            "{error:?}"
+        );
+    }
+}
+
 #[test]
-fn a_frame_that_is_no_entry_spans_no_indexes() {
-    let mut forged = Forged::first();
-    let at = forged.bytes.len();
-    forged = forged.then(&state(1, None));
-    forged.bytes[at + 1] = 1;
-    let crc = Seed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
-    forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
-    refused(&[forged.synced()], "fields that are never written");
+fn an_intact_frame_that_is_never_written_is_of_a_later_format() {
+    // A new kind; indexes spanned by a frame that is no entry; a reserved byte.
+    for (field, value) in [(0, 8), (1, 1), (2, 1)] {
+        for (at, has_witness) in [(0, true), (record::OPEN_LEN, true), (record::OPEN_LEN, false)] {
+            let (mut forged, at) = (Forged::first().then(&state(1, None)), (HEADER_LEN + at) as usize);
+            forged.bytes[at + field] = value;
+            let crc = Seed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
+            forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
+            is_of_a_later_format(&directory(&[if has_witness { forged.synced() } else { forged }]));
+        }
+    }
+}
+
+#[test]
+fn an_intact_header_that_is_never_written_is_of_a_later_format() {
+    let changed = |path: &Path, at: usize, more: usize| {
+        let fs = directory(&[Forged::first().then(&state(1, None)).synced()]);
+        let mut bytes = fs.peek(path).unwrap();
+        bytes[at] = 9;
+        let crc = crc32fast::hash(&bytes[..60]);
+        bytes[60..64].copy_from_slice(&crc.to_le_bytes());
+        bytes.extend(vec![1; more]);
+        fs.put(path, bytes);
+        fs
+    };
+    // The magic's last byte, the header's length, a reserved field.
+    [7, 12, 56].into_iter().for_each(|at| is_of_a_later_format(&changed(&segment(1), at, 0)));
+    is_of_a_later_format(&changed(&Path::new(DIR).join(crate::node_file::NAME), 8, 16));
 }
 
 #[test]

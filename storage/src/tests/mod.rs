@@ -2,6 +2,7 @@
 
 mod counting;
 mod damage;
+mod failed_reads;
 mod forged;
 mod os;
 mod recovery;

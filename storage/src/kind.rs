@@ -1,0 +1,298 @@
+//! What a path or a stream is, found out before it is read as a backup or a data directory. A file of another kind fails every
+//! checksum too, and must not be called damaged.
+
+use std::fmt;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use crate::error::{Explained, OpenError};
+use crate::fs::{File, Fs, read_exact_at};
+use crate::snapshot::{self, Ending};
+
+/// What a path leads to, or what some bytes are. Displays as the words that follow "it is".
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Kind {
+    /// A directory that has a log, a part of one, or its lock.
+    DataDirectory,
+    /// A directory without a log, whose subdirectories of these names have one.
+    DataDirectories(Vec<String>),
+    /// A directory with the certificates of an identity or a CA.
+    Certificates,
+    /// A data directory of etcd.
+    EtcdDirectory,
+    /// Any other directory.
+    Directory,
+    /// A path through a symbolic link whose target, given here, does not exist.
+    DanglingLink(PathBuf),
+    /// Standard input, a pipe or a device: it can be read only once, so its content is not looked at.
+    Stream,
+    /// A backup, intact or not, of any format version.
+    Backup,
+    /// The snapshot file of a data directory. It reads as a backup, without the writes in the directory's log.
+    Snapshot,
+    /// A backup that has gained or lost bytes before its end, or gained some after it.
+    AlteredBackup,
+    /// A segment or a state file of a data directory.
+    PartOfDirectory,
+    /// Anything that gzip has compressed.
+    Gzip,
+    /// The output of this other compressor.
+    Compressed(&'static str),
+    /// An archive of this format.
+    Archive(&'static str),
+    /// The output of this encryption program.
+    Encrypted(&'static str),
+    /// Anything in base64.
+    Base64,
+    /// Pairs as JSON lines.
+    Export,
+    /// A snapshot or database file of etcd.
+    EtcdSnapshot,
+    /// A file of another program, with this description.
+    Foreign(&'static str),
+    /// No bytes.
+    Empty,
+    /// Any other text.
+    Text,
+    /// Any other bytes.
+    Unknown,
+}
+
+/// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
+const NEAR: usize = 4096;
+/// The shortest first line that is taken for base64, and not for a word.
+const BASE64_LINE_MIN: usize = 60;
+
+/// The first bytes of each kind of file.
+const MAGICS: &[(&[u8], Kind)] = &[
+    (b"RAFTSNP", Kind::Backup),
+    (b"\xff\xfeR\0A\0F\0T\0S\0N\0P\0", Kind::AlteredBackup),
+    (b"\x1f\x8b", Kind::Gzip),
+    (b"\x28\xb5\x2f\xfd", Kind::Compressed("zstd")),
+    (b"\x50\x2a\x4d\x18", Kind::Compressed("zstd")),
+    (b"\xfd7zXZ\0", Kind::Compressed("xz")),
+    (b"\x04\x22\x4d\x18", Kind::Compressed("lz4")),
+    (b"PK\x03\x04", Kind::Archive("zip")),
+    (b"7z\xbc\xaf\x27\x1c", Kind::Archive("7z")),
+    (b"age-encryption.org/", Kind::Encrypted("age")),
+    (b"-----BEGIN AGE ", Kind::Encrypted("age")),
+    (b"-----BEGIN PGP MESSAGE", Kind::Encrypted("gpg")),
+    (b"Salted__", Kind::Encrypted("openssl")),
+    (b"U2FsdGVkX1", Kind::Encrypted("openssl")),
+    (b"-----BEGIN ", Kind::Foreign("a certificate or a key")),
+    (b"REDIS00", Kind::Foreign("a Redis dump")),
+    (b"SQLite format 3\0", Kind::Foreign("an SQLite database")),
+    (b"{\"key\":", Kind::Export),
+    (b"{\"key_base64\":", Kind::Export),
+    (b"{\"for_ms\":", Kind::Export),
+    (b"{\"index\":", Kind::Export),
+    (b"{\"pairs\":", Kind::Export),
+];
+
+impl Kind {
+    /// Bytes of a file's start that [`of_head`](Self::of_head) should be given.
+    pub const HEAD: usize = 64 * 1024;
+
+    /// The kind of the file or stream that begins with `head`.
+    ///
+    /// ```
+    /// use raftmap_storage::Kind;
+    ///
+    /// assert_eq!(Kind::of_head(b"age-encryption.org/v1\n").to_string(), "encrypted with age");
+    /// ```
+    pub fn of_head(head: &[u8]) -> Self {
+        let has_at = |at: usize, magic: &[u8]| head.get(at..).is_some_and(|rest| rest.starts_with(magic));
+        // An archive begins with the name of its first file, which may be anything.
+        if (has_at(257, b"ustar\0") || has_at(257, b"ustar  \0")) && !has_at(0, &snapshot::MAGIC) {
+            return Self::Archive("tar");
+        }
+        if let Some((_, kind)) = MAGICS.iter().find(|(magic, _)| head.starts_with(magic)) {
+            return kind.clone();
+        }
+        match head {
+            [] => Self::Empty,
+            [b'B', b'Z', b'h', ..] if has_at(4, b"1AY&SY") => Self::Compressed("bzip2"),
+            // The packet with the session key, for a passphrase or a public key: tag, length, version (RFC 9580, 4.2).
+            [0x8c | 0xc3, _, 4..=6, ..]
+            | [0x84 | 0xc1, _, 3 | 6, ..]
+            | [0x85, _, _, 3, ..]
+            | [0xc1, 192..=223, _, 3 | 6, ..] => Self::Encrypted("gpg"),
+            _ if has_at(16, b"\xed\xda\x0c\xed") => Self::EtcdSnapshot,
+            _ if crate::foreign::has_magic(head) && !is_text(head) => Self::PartOfDirectory,
+            // A login banner or a warning went into the same pipe.
+            _ if head.windows(8).take(NEAR).any(|bytes| bytes == snapshot::MAGIC) => Self::AlteredBackup,
+            _ if is_base64(head) => Self::Base64,
+            _ if is_text(head) => Self::Text,
+            _ => Self::Unknown,
+        }
+    }
+
+    /// The kind of an open file. Its end also counts: it shows a backup whose start is damaged, or whose length has changed.
+    ///
+    /// # Errors
+    /// The file's start cannot be read.
+    pub fn of_file(file: &impl File) -> io::Result<Self> {
+        let length = file.len()?;
+        let mut head = vec![0; length.min(Self::HEAD as u64) as usize];
+        read_exact_at(file, &mut head, 0)?;
+        let mut tail = vec![0; length.min(NEAR as u64) as usize];
+        let at = length - tail.len() as u64;
+        let ending =
+            read_exact_at(file, &mut tail, at).map_or(Ending::Absent, |()| Ending::of(&tail, length));
+        Ok(match (Self::of_head(&head), ending) {
+            (Self::Backup, _) if snapshot::is_later(&head) => Self::Backup,
+            (Self::Backup | Self::Text | Self::Unknown, Ending::Moved) => Self::AlteredBackup,
+            (_, Ending::InPlace) => Self::Backup,
+            (kind, Ending::Moved | Ending::Absent) => kind,
+        })
+    }
+
+    /// Whether this is a directory of any kind.
+    pub fn is_directory(&self) -> bool {
+        use Kind::{Certificates, DataDirectories, DataDirectory, Directory, EtcdDirectory};
+        matches!(self, DataDirectory | DataDirectories(_) | Certificates | EtcdDirectory | Directory)
+    }
+
+    /// What to do with this where a backup or a data directory was wanted, and this is not it.
+    pub fn advice(&self) -> &'static str {
+        match self {
+            Self::DataDirectory => "`storage::verify` checks it, and `raftmap::restore` reads it",
+            Self::DataDirectories(_) => "name one of those",
+            Self::DanglingLink(_) => "correct the link, or mount its volume",
+            Self::Backup => "`backup::check` checks it, and `raftmap::restore` makes a data directory of it",
+            Self::Snapshot | Self::PartOfDirectory => "name the whole directory",
+            Self::AlteredBackup => "copy it again as binary data, without a terminal on the way",
+            Self::Gzip | Self::Compressed(_) => "decompress it first",
+            Self::Archive(_) => "unpack it first",
+            Self::Encrypted(_) => "decrypt it first",
+            Self::Base64 => "decode it first",
+            Self::Export => "import it into a running map",
+            Self::EtcdSnapshot | Self::EtcdDirectory => {
+                "start etcd on it, and import what `etcdctl get` prints as JSON"
+            }
+            Self::Empty => "the command that was to write it may have failed, or its pipe was cut",
+            Self::Certificates | Self::Directory | Self::Stream | Self::Foreign(_) | Self::Text => {
+                "check the path"
+            }
+            Self::Unknown => "check the path, and whether it must be decrypted or decompressed first",
+        }
+    }
+
+    /// The error for `dir`, which is of this kind and so cannot be used for `op`.
+    #[doc(hidden)]
+    pub fn refusal(&self, op: &'static str, dir: &Path) -> OpenError {
+        let why = Explained(format!("it is {self}; {}", self.advice()));
+        OpenError::Io { op, path: dir.into(), source: io::Error::new(io::ErrorKind::InvalidInput, why) }
+    }
+}
+
+impl fmt::Display for Kind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::DataDirectory => "a data directory",
+            Self::DataDirectories(names) => return write!(f, "the parent of data directories ({})", names.join(", ")),
+            Self::Certificates => "a directory of certificates",
+            Self::EtcdDirectory => "a data directory of etcd",
+            Self::Directory => "a directory",
+            Self::DanglingLink(to) => {
+                return write!(f, "reached through a symbolic link to {}, which does not exist", to.display());
+            }
+            Self::Stream => "a pipe or a device",
+            Self::Backup => "a backup",
+            Self::Snapshot => "the snapshot file of a data directory, without the writes in its log",
+            Self::AlteredBackup => {
+                "a backup that has gained or lost bytes, as by a conversion of line endings (CRLF) or other output in its pipe"
+            }
+            Self::PartOfDirectory => "one file of a data directory, a log segment or a state file",
+            Self::Gzip => "compressed with gzip",
+            Self::Compressed(program) => return write!(f, "compressed with {program}"),
+            Self::Archive(format) => return write!(f, "a {format} archive"),
+            Self::Encrypted(program) => return write!(f, "encrypted with {program}"),
+            Self::Base64 => "encoded in base64",
+            Self::Export => "an export in JSON lines",
+            Self::EtcdSnapshot => "an etcd snapshot",
+            Self::Foreign(what) => what,
+            Self::Empty => "empty",
+            Self::Text => "text",
+            Self::Unknown => "of an unknown format",
+        })
+    }
+}
+
+/// Names what `dir` is, if it is known to be something else than a data directory.
+pub(crate) fn expect_log(fs: &impl Fs, dir: &Path) -> Result<(), OpenError> {
+    match fs.identify(dir) {
+        // The calls that follow report an error more precisely.
+        Ok(Some(Kind::DataDirectory | Kind::Directory) | None) | Err(_) => Ok(()),
+        Ok(Some(kind)) => Err(kind.refusal("read a log from", dir)),
+    }
+}
+
+fn is_base64(head: &[u8]) -> bool {
+    let is_digit = |byte: &u8| byte.is_ascii_alphanumeric() || b"+/-_=".contains(byte);
+    head.get(..BASE64_LINE_MIN).is_some_and(|line| line.iter().all(is_digit))
+        && head.iter().all(|byte| is_digit(byte) || b"\r\n".contains(byte))
+}
+
+/// The head may end within a character.
+fn is_text(head: &[u8]) -> bool {
+    !head.contains(&0) && std::str::from_utf8(head).err().is_none_or(|error| error.error_len().is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ModelFs;
+    use crate::types::{ClusterId, Membership, Position};
+
+    #[test]
+    fn a_file_is_known_by_its_first_bytes() {
+        let check =
+            |head: &[u8], words: &str| assert!(Kind::of_head(head).to_string().contains(words), "{words}");
+        let at = |offset: usize, magic: &[u8]| [&vec![0; offset], magic].concat();
+        check(b"\x28\xb5\x2f\xfd\x04", "zstd");
+        check(b"\xfd7zXZ\0\0", "xz");
+        check(b"BZh91AY&SY", "bzip2");
+        check(b"PK\x03\x04\x14", "zip");
+        check(&at(257, b"ustar  \0"), "tar");
+        check(b"\x8c\x0d\x04\x09", "gpg");
+        check(b"\x85\x01\x8c\x03", "gpg");
+        check(b"-----BEGIN AGE ENCRYPTED FILE-----", "with age");
+        check(b"Salted__12345678", "openssl");
+        check(&b"UkFGVFNOUAECAAAA".repeat(5), "base64");
+        check(&at(16, b"\xed\xda\x0c\xed\x02"), "etcd");
+        check(b"RAFTMAP\x01\x01\0", "segment");
+        check(b"Welcome to host\nRAFTSNP\x01\x02\0", "gained or lost");
+        check(b"{\"index\":7,\"pairs\":0}\n", "export");
+        check(&"größe".as_bytes()[..3], "text");
+        check(b"RAFTPEERS=a,b\n", "text");
+        check(&[0; 100], "unknown");
+    }
+
+    #[test]
+    fn a_backup_stays_one_through_damage_but_not_through_a_change_of_its_length() {
+        let (fs, dir, position) = (ModelFs::new(1), Path::new("/d"), Position::new(1, 1));
+        fs.create_dir_all(dir).unwrap();
+        let header =
+            snapshot::Header { position, cluster: ClusterId([1; 16]), membership: Membership::default() };
+        let mut writer = snapshot::Writer::create(fs.clone(), dir, header).unwrap();
+        writer.write(b"two\nlines\n").unwrap();
+        writer.publish().unwrap();
+        let sound = fs.peek(&dir.join(snapshot::file_name(position))).unwrap();
+        let kind = |bytes: Vec<u8>| {
+            fs.put(&dir.join("file"), bytes);
+            Kind::of_file(&fs.open(&dir.join("file"), false).unwrap()).unwrap()
+        };
+        for at in 0..sound.len() {
+            let mut flipped = sound.clone();
+            flipped[at] ^= 4;
+            assert_eq!(kind(flipped), Kind::Backup, "flipped at {at}");
+            assert_eq!(kind(sound[..at.max(8)].into()), Kind::Backup, "cut at {at}");
+        }
+        let inserted = [&sound[..75], b"\r", &sound[75..]].concat();
+        for altered in [inserted, sound.repeat(2), [&sound[..], b"done\n"].concat()] {
+            assert_eq!(kind(altered), Kind::AlteredBackup);
+        }
+    }
+}

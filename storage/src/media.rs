@@ -1,0 +1,45 @@
+//! Which failed reads are evidence of damage: only those by which the disk or the file system says that the bytes are lost, as
+//! it does when a checksum of its own fails. A lack of memory, descriptors or permission says nothing about the file.
+
+use std::io;
+
+use rustix::io::Errno;
+
+use crate::fs::{File, read_exact_at};
+
+/// A bad sector, and a failed check of a file system or an integrity layer.
+#[cfg(target_os = "linux")]
+const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ, Errno::NODATA, Errno::UCLEAN];
+#[cfg(not(target_os = "linux"))]
+const LOST: &[Errno] = &[Errno::IO, Errno::BADMSG, Errno::ILSEQ];
+
+/// Why a read failed.
+#[derive(Debug)]
+pub(crate) enum ReadFailure {
+    /// The bytes are lost.
+    Media(io::Error),
+    /// The bytes may be intact.
+    Other(io::Error),
+}
+
+impl From<io::Error> for ReadFailure {
+    fn from(error: io::Error) -> Self {
+        let is_lost = match Errno::from_io_error(&error) {
+            Some(errno) => LOST.contains(&errno),
+            // The file was cut short, or is not the operating system's.
+            None => matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::Other),
+        };
+        if is_lost { Self::Media(error) } else { Self::Other(error) }
+    }
+}
+
+/// Fills `buf` from `offset`. Bytes count as lost only if a second read fails too: a path to the disk may be down for a moment.
+pub(crate) fn read(file: &impl File, buf: &mut [u8], offset: u64) -> Result<(), ReadFailure> {
+    match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
+        Err(ReadFailure::Media(first)) => {
+            Err(read_exact_at(file, buf, offset)
+                .map_or_else(ReadFailure::from, |()| ReadFailure::Other(first)))
+        }
+        other => other,
+    }
+}

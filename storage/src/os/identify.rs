@@ -1,0 +1,109 @@
+//! Finds the [`Kind`] of a path on the operating system's file system. Changes nothing, and opens no pipe.
+
+use std::fs;
+use std::io;
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+
+use super::base::{Base, parent};
+use super::{OsFile, OsTemp, anchored, owner};
+use crate::fs::LOCK;
+use crate::kind::Kind;
+use crate::{aside, node_file, segment, snapshot};
+
+/// The name of standard input.
+pub const STDIN: &str = "/dev/stdin";
+/// Entries of a directory that are looked at.
+const ENTRIES_MAX: usize = 4096;
+/// Data directories that are named.
+const NAMES_MAX: usize = 8;
+
+/// `None` if there is nothing at `path`.
+pub(super) fn path(path: &Path) -> io::Result<Option<Kind>> {
+    if path == Path::new(STDIN) {
+        return Ok(Some(Kind::Stream));
+    }
+    let found = match path.metadata() {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(dangling_link(path)),
+        found => found.map_err(|error| owner::explain(rustix::fs::CWD, path, error))?,
+    };
+    Ok(Some(if found.is_dir() {
+        directory(path)
+    } else if found.is_file() {
+        file(path)?
+    } else {
+        Kind::Stream
+    }))
+}
+
+fn dangling_link(path: &Path) -> Option<Kind> {
+    // A trailing slash would follow the link.
+    let path: PathBuf = path.components().collect();
+    path.ancestors()
+        .take_while(|path| !path.exists())
+        .find_map(|path| path.read_link().ok())
+        .map(Kind::DanglingLink)
+}
+
+fn file(path: &Path) -> io::Result<Kind> {
+    let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    Ok(match Kind::of_file(&Base::CURRENT.open(path, false)?)? {
+        Kind::Backup if snapshot::parse_file_name(name).is_some() && has_log(parent(path)) => Kind::Snapshot,
+        Kind::Backup => Kind::Backup,
+        _ if (name == LOCK || crate::names::is_of_node(name)) && has_log(parent(path)) => {
+            Kind::PartOfDirectory
+        }
+        kind => kind,
+    })
+}
+
+fn directory(dir: &Path) -> Kind {
+    let has = |name: &str| dir.join(name).exists();
+    if has(node_file::NAME) || has(LOCK) {
+        return Kind::DataDirectory;
+    }
+    let names = names(dir);
+    if names.iter().any(|name| crate::names::is_of_node(name)) {
+        return Kind::DataDirectory;
+    }
+    let is_quarantine = |name: &String| [aside::DAMAGED, aside::PART].contains(&name.as_str());
+    let below = names.into_iter().filter(|name| !is_quarantine(name) && has_log(&dir.join(name)));
+    let below: Vec<String> = below.take(NAMES_MAX).collect();
+    if !below.is_empty() {
+        Kind::DataDirectories(below)
+    } else if has("ca.pem") && (has("cert.pem") || has("ca-key.pem")) || has("ca.crt") && has("tls.crt") {
+        Kind::Certificates
+    } else if has("member/snap") {
+        Kind::EtcdDirectory
+    } else {
+        Kind::Directory
+    }
+}
+
+fn has_log(dir: &Path) -> bool {
+    dir.join(node_file::NAME).is_file()
+        && names(dir).iter().any(|name| segment::parse_file_name(name).is_some())
+}
+
+/// The names of files and subdirectories, sorted.
+fn names(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).into_iter().flatten().take(ENTRIES_MAX).flatten();
+    let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    names.sort();
+    names
+}
+
+/// Opens a file or a pipe to be read in order. Standard input is not opened anew, which fails for a socket or another user's pipe.
+pub fn open_stream(path: &Path) -> io::Result<fs::File> {
+    match path == Path::new(STDIN) {
+        true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
+        false => Ok(Base::CURRENT.open(path, false)?.0),
+    }
+}
+
+/// A new file in `dir` that has no name, so that not even a killed process leaves it behind.
+pub fn unnamed_file(dir: &Path) -> io::Result<OsFile> {
+    let OsTemp { file, name } = Base::CURRENT.temp(&anchored(dir))?;
+    drop(name);
+    Ok(file)
+}

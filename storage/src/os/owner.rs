@@ -1,0 +1,131 @@
+//! The owners of files: a refused access names the owner, and a directory that root has made for another user is given to them.
+
+use std::fs;
+use std::io;
+use std::os::fd::BorrowedFd;
+use std::os::unix::fs::{MetadataExt, fchown};
+use std::path::{Component, Path, PathBuf};
+
+use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, statat};
+use rustix::process::geteuid;
+
+use super::base::Base;
+use crate::error::Explained;
+use crate::fs::LOCK;
+
+const ROOT: u32 = 0;
+/// The mode bit of a directory that all users share.
+const STICKY: u32 = 0o1000;
+
+/// Adds the owner and mode to a refused access to `path` below `base`: those of the file, or of the last directory that is reached.
+pub(super) fn explain(base: BorrowedFd<'_>, path: &Path, error: io::Error) -> io::Error {
+    if error.raw_os_error() != Some(rustix::io::Errno::ACCESS.raw_os_error()) {
+        return error;
+    }
+    let found = |path| Some((path, statat(base, path, AtFlags::empty()).ok()?));
+    let Some((path, found)) = ancestors(path).find_map(found) else { return error };
+    let name = if path == Path::new(".") { "the directory".into() } else { path.display().to_string() };
+    let (own, mode) = (geteuid().as_raw(), found.st_mode & 0o7777);
+    let advice = match found.st_uid == own {
+        true => "correct the mode",
+        false => "run as the owner, or make this user the owner of all the files (chown)",
+    };
+    let (owner, own) = (user(found.st_uid), user(own));
+    let why = format!(
+        "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
+    );
+    io::Error::new(error.kind(), Explained(why))
+}
+
+/// `path`, and each directory on the way to it, from the last to the first.
+fn ancestors(path: &Path) -> impl Iterator<Item = &Path> {
+    path.ancestors().map(|path| if path.as_os_str().is_empty() { Path::new(".") } else { path })
+}
+
+fn user(uid: u32) -> String {
+    let (users, number) = (fs::read_to_string("/etc/passwd").unwrap_or_default(), uid.to_string());
+    let line = users.lines().find(|line| line.split(':').nth(2) == Some(&number));
+    match line.and_then(|line| line.split(':').next()) {
+        Some(name) => format!("{name} (uid {uid})"),
+        None => format!("uid {uid}"),
+    }
+}
+
+/// `dir` if it exists, or else the directory in which its creation would begin.
+fn nearest(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
+    for path in ancestors(dir) {
+        match path.metadata() {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+            found => return Ok((path, found.map_err(|error| explain(CWD, path, error))?)),
+        }
+    }
+    Err(io::ErrorKind::NotFound.into())
+}
+
+/// Checks that this process could create `dir`, or files in it. Changes nothing.
+pub fn check_writable(dir: &Path) -> io::Result<()> {
+    let (path, _) = nearest(dir)?;
+    accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::empty())
+        .map_err(|error| explain(CWD, path, error.into()))
+}
+
+/// The user in whose directory root is about to create a data directory, and who could not open root's files.
+#[derive(Debug)]
+pub struct Owner {
+    uid: u32,
+    gid: u32,
+    /// The user's directory.
+    home: PathBuf,
+    /// From there to the data directory.
+    below: PathBuf,
+}
+
+impl Owner {
+    /// The owner of `dir`, or of its nearest ancestor that exists. `None` unless that is another user and this process is root's.
+    pub fn of(dir: &Path) -> Option<Self> {
+        let (home, found) = nearest(dir).ok()?;
+        let below: PathBuf = dir.strip_prefix(home).unwrap_or(dir).into();
+        // `..` would lead out of the user's directory.
+        if !below.components().all(|part| matches!(part, Component::Normal(_))) {
+            return None;
+        }
+        (geteuid().is_root() && found.uid() != ROOT && found.mode() & STICKY == 0).then(|| Self {
+            uid: found.uid(),
+            gid: found.gid(),
+            home: home.into(),
+            below,
+        })
+    }
+
+    /// Gives the user the directories that were created since, and the files of the log. The user may rename things meanwhile, so
+    /// no link is followed.
+    pub fn hand_over(&self) -> io::Result<()> {
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
+        let mut base = Base::of(&self.home)?;
+        for name in &self.below {
+            let dir = base.open_with(name.as_ref(), flags | OFlags::DIRECTORY, Mode::empty())?;
+            self.give(&dir)?;
+            base = Base::from(dir);
+        }
+        for name in
+            base.list(Path::new("."))?.iter().filter(|name| *name == LOCK || crate::names::is_of_node(name))
+        {
+            let file = base.open_with(name.as_ref(), flags, Mode::empty())?;
+            // A second name may be anywhere.
+            if file.metadata()?.nlink() == 1 {
+                self.give(&file)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn give(&self, file: &fs::File) -> io::Result<()> {
+        fchown(file, Some(self.uid), Some(self.gid)).and_then(|()| super::sync::all(file))
+    }
+}
+
+impl std::fmt::Display for Owner {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str(&user(self.uid))
+    }
+}

@@ -1,0 +1,161 @@
+//! Reads that fail for a cause outside the file say nothing about its bytes.
+
+use std::io;
+use std::sync::Mutex;
+
+use rustix::io::Errno;
+
+use super::*;
+use crate::fs::{File, LockError, Mapped};
+use crate::model::{ModelFile, ModelLock, ModelTemp};
+
+/// A model disk, or a file of it, on which some opens and reads fail.
+#[derive(Clone)]
+struct Failing<T> {
+    inner: T,
+    plan: Arc<Mutex<Plan>>,
+}
+
+struct Plan {
+    errno: Errno,
+    /// The numbers of the calls that fail.
+    failing: std::ops::Range<u64>,
+    calls: u64,
+}
+
+impl<T> Failing<T> {
+    fn admit(&self) -> io::Result<()> {
+        let mut plan = self.plan.lock().unwrap();
+        plan.calls += 1;
+        if plan.failing.contains(&(plan.calls - 1)) { Err(plan.errno.into()) } else { Ok(()) }
+    }
+
+    fn wrap<U>(&self, inner: U) -> Failing<U> {
+        Failing { inner, plan: self.plan.clone() }
+    }
+}
+
+impl Mapped for Failing<Bytes> {
+    fn len(&self) -> usize {
+        self.inner.len()
+    }
+    fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
+        // The operating system's map reads the file when populating fails.
+        self.admit().or_else(|_| self.admit())?;
+        Mapped::read(&self.inner, offset, length)
+    }
+}
+
+impl File for Failing<ModelFile> {
+    fn len(&self) -> io::Result<u64> {
+        self.inner.len()
+    }
+    fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
+        self.admit()?;
+        self.inner.read_at(buf, offset)
+    }
+    fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
+        self.inner.write_at(buf, offset)
+    }
+    fn sync_data(&self) -> io::Result<()> {
+        self.inner.sync_data()
+    }
+    fn map(&self) -> io::Result<Bytes> {
+        self.inner.map()
+    }
+    fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
+        Ok(Arc::new(self.wrap(self.inner.map()?)))
+    }
+}
+
+impl Fs for Failing<ModelFs> {
+    type File = Failing<ModelFile>;
+    type Temp = ModelTemp;
+    type Lock = ModelLock;
+
+    fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
+        self.inner.create_dir_all(dir)
+    }
+    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
+        self.inner.list(dir)
+    }
+    fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
+        self.admit()?;
+        Ok(self.wrap(self.inner.open(path, writable)?))
+    }
+    fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
+        self.inner.temp(dir)
+    }
+    fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
+        Ok(self.wrap(self.inner.persist(temp, to)?))
+    }
+    fn remove(&self, path: &Path) -> io::Result<()> {
+        self.inner.remove(path)
+    }
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.inner.sync_dir(dir)
+    }
+    fn lock(&self, path: &Path) -> Result<Self::Lock, LockError> {
+        self.inner.lock(path)
+    }
+    fn available_space(&self, dir: &Path) -> io::Result<u64> {
+        self.inner.available_space(dir)
+    }
+    fn entropy(&self) -> io::Result<[u8; 16]> {
+        self.inner.entropy()
+    }
+}
+
+/// A snapshot, sealed segments and a tail.
+fn used() -> ModelFs {
+    let fs = ModelFs::new(1);
+    let mut log = open_model(&fs).unwrap();
+    log.hard_state(1, None);
+    log.entries(100, 1, 60);
+    log.settle();
+    log.snapshot(5, 1, false);
+    log.settle();
+    fs.kill()
+}
+
+/// Runs `read` with a failure at each of its calls in turn. `EIO` is the disk's own verdict only if it is repeated.
+fn with_each_call_failing(fs: &ModelFs, read: impl Fn(Failing<ModelFs>)) {
+    for (errno, times) in [(Errno::NOMEM, 1), (Errno::NOMEM, 1 << 32), (Errno::ACCESS, 1), (Errno::IO, 1)] {
+        for first in 0.. {
+            let plan = Arc::new(Mutex::new(Plan { errno, failing: first..first + times, calls: 0 }));
+            read(Failing { inner: fs.kill(), plan: plan.clone() });
+            if plan.lock().unwrap().calls <= first {
+                break;
+            }
+        }
+    }
+}
+
+#[test]
+fn a_failed_call_is_not_damage() {
+    let dir = Path::new(DIR);
+    let read = |fs: Failing<ModelFs>| -> Result<(), Box<dyn std::error::Error>> {
+        let (_wal, recovered) = open(fs.clone(), dir, IDENTITY, options())?;
+        let reader = snapshot::Reader::open_verified(&fs, dir, &recovered.snapshot.unwrap())?;
+        reader.content().try_for_each(|chunk| chunk.map(drop))?;
+        Ok(recovered.sealed[0].entry(Index(6)).map(drop)?)
+    };
+    with_each_call_failing(&used(), |fs| {
+        let words = read(fs).err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(!words.contains("damaged") && !words.contains("rebuil"), "{words}");
+    });
+}
+
+#[test]
+fn a_failed_call_does_not_shorten_a_salvaged_log() {
+    let fs = used();
+    assert!(fs.damage(&Path::new(DIR).join("NODE"), |bytes| {
+        bytes[20] ^= 1;
+        true
+    }));
+    with_each_call_failing(&fs, |fs| {
+        let Ok(mut log) = crate::salvage(fs, Path::new(DIR), KEEP) else { return };
+        let read = (1..=100).filter_map(|index| log.entry(Index(index))).count();
+        assert!(read == 100 || log.take_failure().is_some(), "{read} entries");
+    });
+}
