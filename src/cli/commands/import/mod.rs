@@ -151,8 +151,8 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
             false => "versions and fencing tokens may repeat",
         };
         output::note(&format!(
-            "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: import again with \
-             --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep versions"
+            "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
+            versions::remedy(entries)
         ));
     }
     // If closing fails, the session expires.

@@ -14,6 +14,18 @@ use crate::cli::terminal::progress::Progress;
 /// Maximum number of entries in flight.
 const AT_ONCE: u64 = 256;
 
+/// The most entries that an operator is advised to write. A restore skips 2^32 indexes, which would take days.
+const ADVISED_MAX: u64 = 100_000_000;
+
+/// What to do about a log that is `entries` behind the versions of an import.
+pub(super) fn remedy(entries: u64) -> String {
+    const RESTORE: &str = "use `raftmap backup` and `raftmap restore`, which keep versions";
+    match entries {
+        ..=ADVISED_MAX => format!("import again with --max-advance {entries}, or {RESTORE}"),
+        _ => format!("that is too many entries to write, as it is after every restore, so {RESTORE}"),
+    }
+}
+
 /// Tracks the versions seen in an import, and the index that the log has reached.
 pub(super) struct Versions<'a> {
     clerk: &'a Clerk,
@@ -44,8 +56,8 @@ impl<'a> Versions<'a> {
             entries if entries <= self.allowance => Ok(()),
             entries => Err(Failure::not_done(format!(
                 "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
-                 could replace them: import with --max-advance {entries}, or use `raftmap backup` and `raftmap restore`, which keep \
-                 versions; --max-advance 0 takes them as they are"
+                 could replace them: {}; --max-advance 0 takes them as they are",
+                remedy(entries)
             ))),
         }
     }
@@ -108,6 +120,12 @@ fn version_in(key: &[u8]) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_gap_of_a_restore_is_not_to_be_written() {
+        assert!(remedy(2_000_000).contains("--max-advance 2000000"));
+        assert!(!remedy((1 << 32) + 415).contains("--max-advance"));
+    }
 
     #[test]
     fn only_keys_of_the_form_of_inserted_ones_have_a_version() {
