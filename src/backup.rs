@@ -16,9 +16,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap_net::ClientEndpoint;
+use raftmap_storage::Kind;
 use raftmap_storage::fs::{Claim, Fs, LOCK};
 use raftmap_storage::os::{OsFs, anchored};
-use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name, parse_file_name};
+use raftmap_storage::snapshot::{Header, SnapshotError, Writer, file_name, parse_file_name};
 use raftmap_storage::types::Index;
 
 use crate::admin::Conversation;
@@ -28,6 +29,7 @@ use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
+use crate::source::{self, SourceError, Unread};
 use crate::wire::client::{Answer, Ask};
 
 /// Between two requests to a member that lags, or has too many backups in progress.
@@ -58,10 +60,10 @@ pub enum BackupError {
     /// The servers did not deliver the backup. Nothing was written under the file's name.
     #[error("cannot read the map for a backup")]
     Cluster(#[from] Error),
-    /// The file is damaged.
+    /// The file is a backup, and fails a checksum or is cut short.
     #[error(transparent)]
     Damaged(SnapshotError),
-    /// The file is missing, or cannot be written to disk.
+    /// The file is missing, has a later format, or cannot be read or written.
     #[error(transparent)]
     Disk(SnapshotError),
     /// The file is intact but holds no valid map: another version wrote it, or the map was corrupt before the backup.
@@ -80,6 +82,33 @@ pub enum BackupError {
         /// The I/O error.
         source: io::Error,
     },
+    /// The file is something else than a backup, or cannot be opened, received or decompressed.
+    #[error(transparent)]
+    Source(SourceError),
+}
+
+impl BackupError {
+    /// Whether the file was read, and holds no usable backup. Otherwise it may: it was not read, has a later format, or is known
+    /// to be something else, such as an encrypted file.
+    pub fn is_invalid(&self) -> bool {
+        match self {
+            Self::Damaged(_) | Self::Source(SourceError::Gzip { .. }) => true,
+            Self::Content { source, .. } => !matches!(source, RestoreError::Version { .. }),
+            Self::Source(SourceError::OtherKind { kind, .. }) => {
+                matches!(kind, Kind::AlteredBackup | Kind::Empty | Kind::Text | Kind::Unknown)
+            }
+            Self::Cluster(_) | Self::Disk(_) | Self::Io { .. } | Self::Source(_) => false,
+        }
+    }
+}
+
+impl From<Unread> for BackupError {
+    fn from(error: Unread) -> Self {
+        match error {
+            Unread::Source(error) => Self::Source(error),
+            Unread::Backup(error) => error.into(),
+        }
+    }
 }
 
 impl From<SnapshotError> for BackupError {
@@ -516,7 +545,8 @@ fn clear(folder: &Path) {
     }
 }
 
-/// Verifies a whole backup, and returns its summary.
+/// Verifies a whole backup, and returns its summary. It may be gzipped or a pipe, and then passes through an unnamed file in the
+/// directory for temporary files.
 ///
 /// # Errors
 /// See [`BackupError`].
@@ -532,12 +562,12 @@ pub struct Contents {
 }
 
 impl Contents {
-    /// Reads and checks a backup.
+    /// Reads and checks a backup, as [`check`] does.
     ///
     /// # Errors
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
-        let reader = Reader::open_file(&OsFs, file)?;
+        let reader = source::open_backup(file)?;
         let broken = |source| BackupError::Content { path: file.to_path_buf(), source };
         let mut restore = Restore::new();
         for chunk in reader.content() {

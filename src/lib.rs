@@ -157,6 +157,7 @@ pub mod mapreduce;
 #[cfg(feature = "redis")]
 pub mod redis;
 pub mod restore;
+mod source;
 #[cfg(feature = "json")]
 pub mod typed;
 
@@ -219,6 +220,7 @@ pub mod errors {
     pub use crate::kv::{AbortReason, Aborted, LimitError};
     pub use crate::node::{OptionsError, StartError};
     pub use crate::raft::membership::configuration::{AddressError, ClusterUuidError};
+    pub use crate::source::SourceError;
 }
 
 /// What particular calls return, and the arguments of the low-level calls [`Clerk::scan`] and [`Clerk::write`].

@@ -20,6 +20,7 @@ const PAGES: &[&str] = &[
     include_str!("../../docs/operations/quota.md"),
     include_str!("../../docs/operations/monitoring.md"),
     include_str!("../../docs/operations/storage.md"),
+    include_str!("../../docs/operations/systemd.md"),
     include_str!("../../docs/operations/rotate-certificates.md"),
     include_str!("../../docs/tutorial.md"),
     include_str!("../../docs/redis.md"),
@@ -173,7 +174,10 @@ fn calls(page: &str) -> Vec<Vec<String>> {
     let lines =
         blocks.flat_map(|block| block.replace("\\\n", " ").lines().map(str::to_owned).collect::<Vec<_>>());
     let commands = lines.flat_map(|line| commands(&line));
+    // For these, `raftmap` is a user or a unit.
+    let is_admin = |word: &String| ["install", "systemctl", "useradd"].contains(&word.as_str());
     commands
+        .filter(|words| !words.first().is_some_and(is_admin))
         .filter_map(|words| Some(words[words.iter().position(|word| word == "raftmap")?..].to_vec()))
         .collect()
 }

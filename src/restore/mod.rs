@@ -40,14 +40,17 @@
 // | `lineage`       | whether the sources hold one history, and which may be used |
 // | `lineage_tests` | sources of several clusters, sound and damaged              |
 // | `left`          | the newest snapshot and the log after it, put together      |
+// | `target`        | whether the new data directory may be created               |
 mod evidence;
 mod lineage;
 mod recovered;
 mod source;
+mod target;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::is_of_node;
@@ -58,6 +61,7 @@ use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
 use self::recovered::Left;
 use crate::config::NodeConfig;
+use crate::kv::{Page, Scan};
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
 use crate::node::snapshot::jobs;
@@ -66,6 +70,7 @@ use crate::node::{NodeOptions, OptionsError, StartError};
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
+use crate::source::{SourceError, Unread};
 
 /// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
 /// members may have assigned after the end of the sources must never be reused.
@@ -208,10 +213,23 @@ pub enum RestoreError {
         /// The newest of the other sources.
         other: PathBuf,
     },
+    /// A source is neither a backup nor a data directory, or cannot be opened, received or decompressed.
+    #[error(transparent)]
+    Source(SourceError),
+}
+
+impl From<Unread> for RestoreError {
+    fn from(error: Unread) -> Self {
+        match error {
+            Unread::Source(error) => Self::Source(error),
+            Unread::Backup(error) => Self::Snapshot(error),
+        }
+    }
 }
 
 /// Reads `sources`: backups and the data directories of stopped members, including damaged ones. An entry that is damaged in one
-/// source is taken from another. Changes nothing.
+/// source is taken from another. A backup may be gzipped or a pipe, and must then be whole. A source that is named twice counts
+/// once. Changes nothing.
 ///
 /// # Errors
 /// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
@@ -254,7 +272,17 @@ impl<F: Fs> Found<F> {
         self.0.map.len() as u64
     }
 
-    /// The first entry that is damaged in every source that has it. That entry and all later ones are lost.
+    /// A page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) returns it.
+    pub fn scan(&self, scan: &Scan) -> Page {
+        self.0.map.scan(scan)
+    }
+
+    /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.
+    pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
+        self.0.map.ttl(key)
+    }
+
+    /// The entry after [`index`](Self::index), if damage is why the result ends there. That entry and all later ones are lost.
     pub fn missing(&self) -> Option<u64> {
         self.0.missing.map(|index| index.0)
     }
@@ -322,12 +350,7 @@ impl<F: Fs> Found<F> {
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
-        if left.sources.iter().any(|source| resolved(&source.path) == resolved(dir)) {
-            return Err(not_empty());
-        }
-        if let Some(path) = raftmap_storage::foreign_file(&fs, dir)? {
-            return Err(StartError::ForeignFile { path }.into());
-        }
+        target::check_place(&fs, &left, dir)?;
         let (mut wal, recovered, _) =
             match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
                 Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),

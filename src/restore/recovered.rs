@@ -4,20 +4,20 @@
 //! Two logs that share an entry agree on all earlier entries (the Log Matching property, Raft paper 5.3). Walking back from the
 //! last entry of the most up-to-date log therefore shows which logs, and which pieces of damaged logs, have the right entries.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::Reader;
+use raftmap_storage::snapshot::{Reader, SnapshotError};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Piece, Salvaged};
 
 use super::evidence::Evidence;
 use super::lineage::Lineage;
 use super::source::{self, Opened, later, rank};
-use super::{RestoreError, Source};
+use super::{RestoreError, Source, resolved};
 use crate::kv::StateMachine;
-use crate::node::snapshot::jobs;
+use crate::node::snapshot::jobs::{self, LoadError};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
@@ -31,7 +31,7 @@ pub(super) struct Left<F: Fs> {
     pub(super) configuration: Configuration,
     /// The highest term in any source.
     pub(super) term: Term,
-    /// The first entry that no source has intact, although a later entry shows that it existed.
+    /// The index after the map's, if damage is why the replay ended.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
     _held: Vec<Opened<F>>,
@@ -39,18 +39,31 @@ pub(super) struct Left<F: Fs> {
 
 /// Reads the sources and merges their content.
 pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, RestoreError> {
-    let mut opened = paths.iter().map(|path| Opened::new(fs, path)).collect::<Result<Vec<_>, _>>()?;
+    let mut named = BTreeSet::new();
+    let paths = paths.iter().filter(|path| named.insert(resolved(path)));
+    let mut opened = paths.map(|path| Opened::new(fs, path)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
+    let merged = merge(fs, &mut opened);
+    // An entry that was not read is not lost, and whatever was concluded without it is void.
+    for source in &mut opened {
+        if let Some(failure) = source.log.as_mut().and_then(Salvaged::take_failure) {
+            return Err(RestoreError::Directory { path: source.path.clone(), source: failure });
+        }
+    }
+    Ok(Left { _held: opened, ..merged? })
+}
+
+fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>]) -> Result<Left<F>, RestoreError> {
     let evidence = opened.iter_mut().map(|source| Evidence::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
-    let lineage = Lineage::of(&evidence, &mut opened)?;
+    let lineage = Lineage::of(&evidence, opened)?;
     let sources = opened.iter().enumerate().map(|(at, source)| lineage.describe(at, source)).collect();
     let term = opened.iter().map(Opened::term).max().unwrap_or_default();
 
     let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.uses(*at));
     let mut used: Vec<&mut Opened<F>> = used.map(|(_, source)| source).collect();
-    let Some((cluster, configuration, map)) = begin(&mut used) else {
+    let Some((cluster, configuration, map)) = begin(&mut used)? else {
         lineage.check_ignored(Position::ZERO)?;
         return Err(RestoreError::NoBeginning);
     };
@@ -67,21 +80,26 @@ pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, Restor
     left.replay(&mut used)?;
     lineage.check_ignored(left.map.applied())?;
     left.cluster_id = left.configuration.cluster_id().or(lineage.cluster_id());
-    left._held = opened;
     Ok(left)
 }
 
+type Beginning = (ClusterId, Configuration, StateMachine);
+
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
-fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Option<(ClusterId, Configuration, StateMachine)> {
+fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Result<Option<Beginning>, RestoreError> {
     let mut snapshots: Vec<&Reader> = opened.iter().filter_map(|source| source.snapshot.as_ref()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.id().position)));
     for snapshot in snapshots {
-        if let (Ok(map), Ok(configuration)) = (jobs::map_of(snapshot), jobs::configuration_of(snapshot)) {
-            return Some((snapshot.header().cluster, configuration, map));
+        match (jobs::map_of(snapshot), jobs::configuration_of(snapshot)) {
+            (Ok(map), Ok(configuration)) => return Ok(Some((snapshot.header().cluster, configuration, map))),
+            (Err(LoadError::File(error @ SnapshotError::Io { .. })), _) => {
+                return Err(RestoreError::Snapshot(error));
+            }
+            (Err(_), _) | (_, Err(_)) => {}
         }
     }
-    let (bootstrap, map) = opened.iter_mut().find_map(|source| source.bootstrap())?;
-    Some((bootstrap.cluster, Configuration::first(&bootstrap.voters), map))
+    let bootstrap = opened.iter_mut().find_map(|source| source.bootstrap());
+    Ok(bootstrap.map(|(bootstrap, map)| (bootstrap.cluster, Configuration::first(&bootstrap.voters), map)))
 }
 
 /// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
@@ -93,11 +111,11 @@ impl<F: Fs> Left<F> {
         let mut logs: Vec<&mut Salvaged<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
-        let mut limit = Index(u64::MAX);
+        let (mut limit, mut is_cut_short) = (Index(u64::MAX), false);
         let (last, belongs) = loop {
             match put_together(&logs, base, limit) {
                 Ok(found) => break found,
-                Err(unknown) => (self.missing, limit) = (Some(unknown), unknown.prev()),
+                Err(unknown) => (is_cut_short, limit) = (true, unknown.prev()),
             }
         };
         while self.map.applied().index < last {
@@ -110,11 +128,16 @@ impl<F: Fs> Left<F> {
             match whole.filter(|entry| entry.position.term >= self.map.applied().term) {
                 Some(entry) => self.execute(&entry)?,
                 None => {
-                    self.missing = Some(index);
+                    is_cut_short = true;
                     break;
                 }
             }
         }
+        // A lost header takes the first index of its span with it, and at a log's end the last one too.
+        let end = self.map.applied();
+        let mut ending_here = logs.iter().filter(|log| log.last(Index(u64::MAX)) == end).peekable();
+        is_cut_short |= ending_here.peek().is_some() && ending_here.all(|log| log.has_lost_end());
+        self.missing = is_cut_short.then(|| end.index.next());
         Ok(())
     }
 

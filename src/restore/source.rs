@@ -4,16 +4,17 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, SnapshotError, read_header};
+use raftmap_storage::snapshot::{Header, Reader, SnapshotError, read_header};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
-use crate::kv::{Limits, Proposal, Span, StateMachine};
+use crate::kv::{self, Limits, Proposal, Span, StateMachine};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
-use crate::raft::membership::configuration::Configuration;
+use crate::raft::membership::configuration::{Configuration, ConfigurationError};
+use crate::source::{self, Identified};
 
 pub(super) struct Opened<F: Fs> {
     pub(super) path: PathBuf,
@@ -36,6 +37,21 @@ pub(super) struct SnapshotHeader {
 
 impl<F: Fs> Opened<F> {
     pub(super) fn new(fs: &F, path: &Path) -> Result<Self, RestoreError> {
+        let opened = match source::identify(fs, path)? {
+            Identified::InPlace(_) => Self::in_place(fs, path)?,
+            Identified::Received(backup) => Self::received(path, *backup),
+        };
+        opened.snapshot.as_ref().map_or(Ok(()), |snapshot| refuse_later(snapshot, path))?;
+        Ok(opened)
+    }
+
+    fn received(path: &Path, backup: Reader) -> Self {
+        let headers =
+            SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
+        Self { path: path.into(), snapshot: Some(backup), headers, log: None, damage: None, outdated: None }
+    }
+
+    fn in_place(fs: &F, path: &Path) -> Result<Self, RestoreError> {
         let unread = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
             .list(path)
@@ -119,12 +135,28 @@ impl<F: Fs> Opened<F> {
 impl SnapshotHeader {
     fn read(fs: &impl Fs, path: PathBuf) -> Option<Self> {
         let (header, configuration) = read_header(fs, &path).ok()?;
+        Self::new(path, &header, &configuration)
+    }
+
+    fn new(path: PathBuf, header: &Header, configuration: &[u8]) -> Option<Self> {
         let configuration = match configuration.is_empty() {
             true => Configuration::first(&header.membership.voters),
-            false => Configuration::decode(&configuration).ok()?,
+            false => Configuration::decode(configuration).ok()?,
         };
         Some(Self { path, position: header.position, authority: header.cluster, configuration })
     }
+}
+
+/// An intact snapshot that this release cannot decode must not be passed over as if it were damaged.
+fn refuse_later(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
+    let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
+    let content = kv::Restore::new().feed(first.get(..1).unwrap_or_default());
+    let what = match (jobs::configuration_of(snapshot), content) {
+        (Err(ConfigurationError::Version(_)), _) => "a configuration format",
+        (_, Err(kv::RestoreError::Version { .. })) => "a content format",
+        _ => return Ok(()),
+    };
+    Err(RestoreError::Snapshot(SnapshotError::Unsupported { path: path.into(), what }))
 }
 
 /// Applies the next entry to the map. Returns the configuration, if the entry is one.

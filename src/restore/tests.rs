@@ -227,6 +227,51 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
 }
 
 #[test]
+fn a_span_without_its_header_is_missing_from_its_first_index() {
+    let lost: [(&[u64], u64); 4] = [(&[14], 10), (&[14, 19], 10), (&[9, 19], 3), (&[22], 20)];
+    for (lost, missing) in lost {
+        let temp = tempfile::tempdir().unwrap();
+        let identity = Identity { cluster: CLUSTER, node: NodeId(1) };
+        let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+        let (mut wal, _) = raftmap_storage::open(OsFs, temp.path(), identity, options).unwrap();
+        wal.allow_spans(entry::span);
+        let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| agreed_span(first, last));
+        let entries = (1..=2).map(agreed).chain(spans).collect();
+        let hard_state = Some(HardState { term: Term(20), vote: None });
+        wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
+        open::settle(&mut wal).unwrap();
+        wal.idle().unwrap();
+        drop(wal);
+        let path = temp.path().join("seg-0000000000000001.wal");
+        let mut bytes = fs::read(&path).unwrap();
+        raftmap_storage::dump(OsFs, temp.path(), |line| match line {
+            DumpLine::Frame { at, kind: "SPAN", position, .. } if lost.contains(&position.index.0) => {
+                bytes[at.offset() as usize..][..40].fill(0);
+            }
+            DumpLine::Segment { .. } | DumpLine::Frame { .. } | DumpLine::End { .. } => {}
+        })
+        .unwrap();
+        fs::write(&path, bytes).unwrap();
+        let found = look(&[temp.path().into()]).unwrap();
+        assert_eq!((found.index() + 1, found.missing()), (missing, Some(missing)), "{lost:?}");
+    }
+}
+
+#[test]
+fn a_backup_with_later_content_is_not_passed_over() {
+    use raftmap_storage::snapshot::{Header, Writer, file_name};
+    let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
+    member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
+    let membership = Configuration::first(&[NodeId(1)].into()).membership();
+    let header = Header { position: agreed(LAST).position, cluster: CLUSTER, membership };
+    let mut writer = Writer::create(OsFs, temp.path(), header).unwrap();
+    writer.write(&[200; 100]).unwrap();
+    let backup = temp.path().join(file_name(writer.publish().unwrap().position));
+    let refused = look(&[temp.path().join("1"), backup]).unwrap_err();
+    assert!(matches!(refused, RestoreError::Snapshot(SnapshotError::Unsupported { .. })), "{refused}");
+}
+
+#[test]
 fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let (old, new) = (temp.path().join("old"), temp.path().join("new"));

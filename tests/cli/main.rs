@@ -18,3 +18,4 @@ mod crash;
 mod examples;
 mod init;
 mod mapreduce;
+mod sources;

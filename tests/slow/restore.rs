@@ -136,7 +136,7 @@ fn what_cannot_be_restored_is_said() {
     assert!(missing.stderr.contains("missing"), "{missing:?}");
     fs::write(path("file"), "no backup").unwrap();
     let other = restore(&path("file")).code(5);
-    assert!(other.stderr.contains("no source has a whole snapshot"), "{other:?}");
+    assert!(other.stderr.contains("is text"), "{other:?}");
 }
 
 /// Node 1 is restored, and the two others go on as the old cluster. The two clusters run in turn: beside its successor, an old

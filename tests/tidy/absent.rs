@@ -100,7 +100,7 @@ const DECOMPRESSING: &[&str] = &[
     "zstd-safe",
 ];
 
-/// Who may depend on one of them. `rules` keeps `flate2` in `src/cli/args/files.rs`.
+/// Who may depend on one of them. `rules` keeps `flate2` in the readers of files.
 const GZIP_FILES: [(&str, &str); 3] =
     [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
 

@@ -100,6 +100,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::kv",
             "crate::raft::membership::configuration",
             "crate::raft::Version",
+            "crate::source",
             "crate::wire",
             "raftmap_net::ClientEndpoint",
             "raftmap_storage",
@@ -114,6 +115,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
             "crate::kv",
             "crate::node",
             "crate::raft",
+            "crate::source",
             "raftmap_storage",
             // Of its tests.
             "crate::wire::cluster::CommitMark",
@@ -137,6 +139,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/printable.rs", &["crate::printable"]),
+    ("src/source.rs", &["crate::source", "raftmap_storage"]),
     ("src/status.rs", &["crate::wire", "raftmap_net"]),
     ("src/compat.rs", &["crate"]),
     ("src/conversions.rs", &["crate", "raftmap_net"]),
@@ -347,6 +350,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (
         &["rustix"],
         &[
+            "storage/src/media.rs",
             "storage/src/os.rs",
             "storage/src/os",
             "storage/src/tests",
@@ -373,7 +377,10 @@ const FENCES: &[(&[&str], &[&str])] = &[
     (&["hyper", "hyper_util", "http_body_util"], &["src/http"]),
     (&["mlua", "sha1_smol"], &["src/redis/scripts"]),
     (&["prometheus"], &["src/node/monitor/prometheus_text.rs"]),
-    (&["flate2"], &["src/cli/args/files.rs", "src/cli/commands/import/formats/round_trips.rs"]),
+    (
+        &["flate2"],
+        &["src/source.rs", "src/cli/args/files.rs", "src/cli/commands/import/formats/round_trips.rs"],
+    ),
     (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),
     (&["indicatif"], &["src/cli/commands/mapreduce"]),
     (

@@ -1,20 +1,31 @@
-//! `-` in place of a backup file. The backup passes through a private temporary file, so that it is verified whole before any of
-//! it is used or sent, and a slow pipe holds up no member.
+//! `-` in place of a backup file. A backup for standard output passes through a private temporary file, so that it is verified
+//! whole before any of it is sent, and a slow pipe holds up no member.
 
 use std::fs::{File, Permissions};
 use std::io::{self, IsTerminal, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use raftmap::backup::{self, Backup};
+use raftmap::storage::Kind;
+use raftmap::storage::fs::Fs;
+use raftmap::storage::os::{OsFs, STDIN};
 use tempfile::TempDir;
 
-use crate::cli::exit::{Exit, Failure, chain};
+use crate::cli::exit::{Exit, Failure};
 use crate::cli::terminal::{output, progress};
 
 /// Whether this argument means standard input or output.
 pub(crate) fn is_pipe(path: &Path) -> bool {
     path == Path::new("-")
+}
+
+/// The path by which the library reads the source that this argument means. Warns of one that gives less than it seems to.
+pub(crate) fn source(argument: PathBuf) -> PathBuf {
+    let path = if is_pipe(&argument) { STDIN.into() } else { argument };
+    if let Ok(Some(kind @ Kind::Snapshot)) = OsFs.identify(&path) {
+        output::note(&format!("raftmap: {} is {kind}; for those, {}", path.display(), kind.advice()));
+    }
+    path
 }
 
 /// A file in a directory that only this user can enter. Dropping it deletes both.
@@ -24,20 +35,16 @@ pub(crate) struct Spool {
 }
 
 impl Spool {
-    fn new(name: &str, is_terminal: bool) -> Result<Self, Failure> {
-        if is_terminal {
+    /// The place for a backup that [`send`](Self::send) will write to standard output.
+    pub(crate) fn for_output() -> Result<Self, Failure> {
+        if io::stdout().is_terminal() {
             return Err(Failure::usage(
                 "a backup is binary data, and `-` is a terminal here: use a pipe or name a file",
             ));
         }
         let dir =
             tempfile::Builder::new().prefix("raftmap-").permissions(Permissions::from_mode(0o700)).tempdir();
-        dir.map(|dir| Self { path: dir.path().join(name), dir }).map_err(|error| no_room(&error))
-    }
-
-    /// The place for a backup that [`send`](Self::send) will write to standard output.
-    pub(crate) fn for_output() -> Result<Self, Failure> {
-        Self::new("standard-output", io::stdout().is_terminal())
+        dir.map(|dir| Self { path: dir.path().join("standard-output"), dir }).map_err(|error| no_room(&error))
     }
 
     /// Writes the file to standard output. Unlike for other output, a reader that leaves early is an error.
@@ -55,23 +62,6 @@ impl Spool {
                 format!("the backup on standard output is incomplete, discard it: {error}"),
             )
         })
-    }
-
-    /// Reads standard input to its end, and verifies that it is one whole backup. `damaged` is the exit code if it is not.
-    pub(crate) async fn receive(damaged: Exit) -> Result<(Self, Backup), Failure> {
-        let spool = Self::new("standard-input", io::stdin().is_terminal())?;
-        let path = spool.path.clone();
-        let read = move || {
-            let copied =
-                File::create(&path).and_then(|mut file| io::copy(&mut io::stdin().lock(), &mut file));
-            let bytes = copied.map_err(|error| no_room(&error))?;
-            backup::check(&path).map_err(|error| {
-                let words =
-                    format!("the {bytes} bytes of standard input are not a whole backup, was the pipe cut?");
-                Failure::new(damaged, format!("{words} {}", chain(&error)))
-            })
-        };
-        Ok((spool, progress::blocking("reading standard input", read).await?))
     }
 }
 

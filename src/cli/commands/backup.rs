@@ -4,11 +4,12 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmap::backup::{self, Backup, BackupError};
+use raftmap::errors::SourceError;
 use serde_json::json;
 
 use super::calls::Cluster;
 use crate::cli::args::size;
-use crate::cli::args::spool::{Spool, is_pipe};
+use crate::cli::args::spool::{Spool, is_pipe, source};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
@@ -24,13 +25,14 @@ where it is verified.
 Requires a member's certificate, or a client certificate named `operator` or `operator-*`:
   raftmap cert client --cluster authority --name operator --out operator
 
-Exit codes: 0 done, or the backup is intact, 1 --check found corruption, 4 the cluster sent no backup, 5 the file cannot be \
-written or read.
+Exit codes: 0 done, or the backup is intact, 1 --check found corruption or no backup, 4 the cluster sent no backup, 5 the file \
+cannot be written or read, or is of another format, such as an encrypted one.
 
 Examples:
   raftmap backup --out map.backup
   raftmap backup --check map.backup
   raftmap backup --out - | gzip > map.backup.gz
+  raftmap backup --check map.backup.gz
   raftmap export --from map.backup";
 
 #[derive(Debug, clap::Args)]
@@ -40,7 +42,7 @@ pub(crate) struct Args {
     /// Write the backup to this file, or with `-` to standard output
     #[arg(long, value_name = "FILE", group = "what")]
     out: Option<PathBuf>,
-    /// Verify this backup file, or with `-` standard input, without contacting a server
+    /// Verify this backup, which may be gzipped, a pipe or `-` for standard input, without contacting a server
     #[arg(long, value_name = "FILE", group = "what")]
     check: Option<PathBuf>,
     #[command(flatten)]
@@ -57,10 +59,6 @@ impl Args {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let spool = args.out.as_deref().filter(|out| is_pipe(out)).map(|_| Spool::for_output()).transpose()?;
     let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
-        (None, Some(file)) if is_pipe(&file) => {
-            let (_, backup) = Spool::receive(Exit::No).await?;
-            Ok((backup, backup.cluster_id))
-        }
         (Some(out), _) => {
             let (here, cluster) = (AtomicU64::new(0), args.cluster);
             let (servers, options) = (cluster.addresses().await?, cluster.options());
@@ -76,9 +74,9 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
             .await
         }
         (None, Some(file)) => {
-            let bytes = file.metadata().map_or(0, |file| file.len());
+            let file = source(file);
             let check = move || backup::check(&file).map(|backup| (backup, backup.cluster_id));
-            progress::blocking(&format!("checking {}", size::show(bytes)), check).await
+            progress::blocking("checking the backup", check).await
         }
         (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
     };
@@ -101,11 +99,12 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     Ok(Exit::Done)
 }
 
-/// Corruption is a negative result of `--check` (exit code 1). An I/O error is a storage error (exit code 5).
+/// An invalid backup is a negative result of `--check` (exit code 1). One that was not checked is a storage error (exit code 5).
 pub(in crate::cli) fn refused(error: BackupError) -> Failure {
     let exit = match error {
         BackupError::Cluster(error) => return error.into(),
-        BackupError::Damaged(_) | BackupError::Content { .. } => Exit::No,
+        BackupError::Source(SourceError::Terminal { .. }) => Exit::Usage,
+        _ if error.is_invalid() => Exit::No,
         _ => Exit::Storage,
     };
     Failure::new(exit, chain(&error))

@@ -1,17 +1,21 @@
-//! `raftmap export`: every pair as a JSON line, of a running cluster or of a backup.
+//! `raftmap export`: every pair as a JSON line, of a running cluster, a backup or a stopped node.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use raftmap::backup::Contents;
 use raftmap::lines::pairs;
+use raftmap::restore::{self, Found};
+use raftmap::storage::fs::Fs;
+use raftmap::storage::os::OsFs;
 use raftmap::{Clerk, Page, Pair, Scan, WithTtl};
 use serde_json::Value;
 
 use super::backup;
 use super::calls::{Cluster, cut_short};
 use crate::cli::args::size;
-use crate::cli::args::spool::{Spool, is_pipe};
-use crate::cli::exit::{Exit, Outcome};
+use crate::cli::args::spool;
+use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{List, ListStyle};
 use crate::cli::terminal::progress::{self, Progress};
 use crate::cli::terminal::stderr::Live;
@@ -21,9 +25,11 @@ One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"versio
 key_base64 or value_base64 instead, and for_ms is the remaining TTL. The last line, {\"index\":I,\"pairs\":N}, marks the export \
 as complete: it holds everything written up to log index I, so before the command started, unless that was changed since.
 
-A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one.
+A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one. So is that of a \
+stopped node's data directory, up to its last entry, which may be behind the cluster's or not yet committed.
 
-Exit codes: 0 all pairs were read, 4 the servers failed part way, and the last line is missing.
+Exit codes: 0 all pairs were read, 1 the source is damaged or no backup, 4 the servers failed part way, and the last line is \
+missing, 5 the source cannot be read.
 
 Examples:
   raftmap export > map.jsonl
@@ -33,8 +39,8 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// Export this backup file instead, without contacting a server
-    #[arg(long, value_name = "FILE")]
+    /// Export this backup (also gzipped, a pipe or `-`) or stopped node's data directory instead, without contacting a server
+    #[arg(long, value_name = "SOURCE")]
     from: Option<PathBuf>,
     /// Export only the keys with this prefix
     #[arg(long)]
@@ -46,15 +52,31 @@ pub(crate) struct Args {
 enum Source {
     Cluster(Clerk),
     Backup(Contents),
+    Directory(Box<Found>),
 }
 
 impl Source {
+    /// Reads a backup or a data directory. An export claims to be complete, so a damaged directory gives none.
+    fn read(path: PathBuf) -> Result<Self, Failure> {
+        if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
+            return Contents::open(&path).map(Self::Backup).map_err(backup::refused);
+        }
+        let found = restore::look(&[path]).map_err(super::restore::refused)?;
+        match found.sources().iter().find_map(|source| source.damage.as_ref()) {
+            Some(damage) => Err(Failure::new(Exit::No, damage).and(
+                "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
+            )),
+            None => Ok(Self::Directory(found.into())),
+        }
+    }
+
     /// A log index: later pages hold everything written up to it, unless that was changed since.
     async fn index(&self) -> raftmap::Result<u64> {
         match self {
             // Any key will do, even an absent one: only the index matters.
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
             Self::Backup(contents) => Ok(contents.backup().index),
+            Self::Directory(found) => Ok(found.index()),
         }
     }
 
@@ -65,15 +87,16 @@ impl Source {
                 let page = clerk.scan(scan.clone()).await?;
                 lines_of(clerk, &page).await.map(|lines| (page, lines))
             }
-            Self::Backup(contents) => {
-                let page = contents.scan(scan);
-                let line =
-                    |pair: &Pair| pairs::pair(&pair.key, &pair.value, pair.version, contents.ttl(&pair.key));
-                let lines = page.pairs.iter().map(line).collect();
-                Ok((page, lines))
-            }
+            Self::Backup(contents) => Ok(with_lines(contents.scan(scan), |key| contents.ttl(key))),
+            Self::Directory(found) => Ok(with_lines(found.scan(scan), |key| found.ttl(key))),
         }
     }
+}
+
+fn with_lines(page: Page, ttl: impl Fn(&[u8]) -> Option<Duration>) -> (Page, Vec<Value>) {
+    let line = |pair: &Pair| pairs::pair(&pair.key, &pair.value, pair.version, ttl(&pair.key));
+    let lines = page.pairs.iter().map(line).collect();
+    (page, lines)
 }
 
 /// The JSON lines of a page, with TTLs, which takes a second read. Keys that were deleted or expired since are omitted.
@@ -97,11 +120,8 @@ pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Res
 
 pub(crate) async fn run(args: Args) -> Outcome {
     let source = match args.from {
-        Some(file) => {
-            let spool = if is_pipe(&file) { Some(Spool::receive(Exit::No).await?.0) } else { None };
-            let file = spool.as_ref().map_or(file, |spool| spool.path.clone());
-            let contents = progress::blocking("reading the backup", move || Contents::open(&file)).await;
-            Source::Backup(contents.map_err(backup::refused)?)
+        Some(from) => {
+            progress::blocking("reading the source", move || Source::read(spool::source(from))).await?
         }
         None => Source::Cluster(args.cluster.connect()?),
     };

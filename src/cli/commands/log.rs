@@ -14,7 +14,7 @@ pub(crate) enum Command {
     /// Check segments and snapshots as `serve` would, and change nothing
     #[command(
         after_help = "Exit codes: 0 intact (unacknowledged bytes after the end of the log are not damage), 1 damaged (the location \
-                            is printed), 5 in use or unreadable.\nExample: raftmap log verify --dir data/1"
+                            is printed), 5 in use, unreadable or no data directory.\nExample: raftmap log verify --dir data/1"
     )]
     Verify {
         /// The node's data directory

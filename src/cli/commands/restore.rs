@@ -1,15 +1,17 @@
 //! `raftmap restore`: disaster recovery. Bootstraps a new cluster from what is left of one that has lost its quorum.
 
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
+use raftmap::errors::SourceError;
 use raftmap::restore::{self, AcceptLostWrites, Found, RestoreError, Source};
+use raftmap::storage::os::Owner;
 use raftmap::{Address, ClusterUuid, NodeConfig, NodeOptions};
 use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_address;
 use crate::cli::args::members::parse_server;
-use crate::cli::args::spool::{Spool, is_pipe};
+use crate::cli::args::spool::{self, is_pipe};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
@@ -39,10 +41,10 @@ const LOST: &str = "revocations of keys and writes acknowledged later, or only b
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// Backups, and data directories of stopped members, including damaged ones; `-` is a whole backup on standard input
+    /// Backups, and data directories of stopped members, including damaged ones. A whole backup may be gzipped, a pipe or `-`
     #[arg(long, value_name = "SOURCE", num_args = 1.., required = true)]
     from: Vec<PathBuf>,
-    /// The new member's data directory; must be empty or not exist
+    /// The new member's data directory; must be empty or not exist. As root, it gets the owner of the directory that it is in
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
     /// The new member's id
@@ -61,14 +63,10 @@ pub(crate) struct Args {
 
 /// Inspects the sources, and restores if `--accept-lost-writes` is given.
 pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
-    // A file may be damaged and still help. A cut pipe is a mistake that another attempt mends.
-    let mut spool = None;
-    for source in args.from.iter_mut().filter(|source| is_pipe(source)) {
-        if spool.is_some() {
-            return Err(Failure::usage("--from names `-` twice, and standard input holds one backup"));
-        }
-        *source = spool.insert(Spool::receive(Exit::Storage).await?.0).path.clone();
+    if args.from.iter().filter(|source| is_pipe(source)).count() > 1 {
+        return Err(Failure::usage("--from names `-` twice, and standard input holds one backup"));
     }
+    args.from = args.from.into_iter().map(spool::source).collect();
     // Reported first, because adding such a folder may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
     for folder in &unlisted {
@@ -80,23 +78,28 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     let found = progress::blocking("reading the sources", move || restore::look(&args.from))
         .await
         .map_err(refused)?;
-    if !args.accept_lost_writes {
-        if style == Style::Human {
-            style.print(|| words(&found), || Value::Null)?;
-        }
-        let missing = Failure::usage(format!("{LOST}: say --accept-lost-writes to restore the rest"));
-        return Err(missing.with_details(details(&found, &unlisted)));
-    }
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
     let options = match args.advertise {
         Some(address) => options.advertise(address),
         None => options,
     };
+    if !args.accept_lost_writes {
+        if style == Style::Human {
+            style.print(|| words(&found), || Value::Null)?;
+        }
+        let failure = match found.check(&options) {
+            Ok(()) => Failure::usage(format!("{LOST}: say --accept-lost-writes to restore the rest")),
+            Err(error) => refused(error),
+        };
+        return Err(failure.with_details(details(&found, &unlisted)));
+    }
     let (mut fields, losses) = (details(&found, &unlisted), losses(&found));
+    let owner = Owner::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = progress::blocking(&doing, move || found.restore(&options, AcceptLostWrites))
         .await
         .map_err(refused)?;
+    owner.iter().for_each(|owner| hand_over(owner, &args.dir));
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let words = || {
         format!(
@@ -114,6 +117,17 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     losses.iter().for_each(|loss| output::note(&format!("raftmap: {loss}")));
     style.print(words, || fields.into())?;
     Ok(Exit::Done)
+}
+
+/// A service that runs as the owner could not open root's files. The restore is done even if this fails.
+fn hand_over(owner: &Owner, dir: &Path) {
+    let dir = dir.display();
+    output::note(&match owner.hand_over() {
+        Ok(()) => format!("raftmap: {dir} and its files now belong to {owner}, in whose directory they are"),
+        Err(error) => format!(
+            "raftmap: cannot give {dir} to {owner}: {error}; if the node runs as that user, chown -R it"
+        ),
+    });
 }
 
 fn words(found: &Found) -> String {
@@ -174,10 +188,17 @@ fn details(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn refused(error: RestoreError) -> Failure {
+pub(super) fn refused(error: RestoreError) -> Failure {
     let exit = match &error {
         RestoreError::Node(error) if !error.is_storage() => Exit::Usage,
+        RestoreError::Source(SourceError::Terminal { .. }) => Exit::Usage,
         _ => Exit::Storage,
     };
-    Failure::new(exit, chain(&error))
+    let failure = Failure::new(exit, chain(&error));
+    match error {
+        RestoreError::NoBeginning => {
+            failure.and("raftmap backup --check and raftmap log verify show what each lacks")
+        }
+        _ => failure,
+    }
 }

@@ -20,6 +20,8 @@ const PHRASES: &[(&str, &str)] = &[
     ("`NodeOptions::without_vote`", "--learner"),
     ("`ConnectOptions::identity`", "--identity DIR or RAFTMAP_IDENTITY"),
     ("the option `identity`", "--identity DIR"),
+    ("`backup::check`", "raftmap backup --check"),
+    ("`storage::verify`", "raftmap log verify"),
     ("`admin::init`", "raftmap init"),
     ("see `raftmap::restore`", "see raftmap restore --help"),
     ("`raftmap::restore`", "raftmap restore"),

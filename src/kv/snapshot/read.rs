@@ -24,7 +24,7 @@ pub enum RestoreError {
         found: u8,
     },
     /// The content is not what an [`Image`](crate::kv::Image) writes: use another copy of the snapshot.
-    #[error("snapshot content is damaged in the record at byte {at}: {what}")]
+    #[error("snapshot content is invalid in the record at byte {at}: {what}")]
     Damaged {
         /// The record's byte offset in the content.
         at: u64,

@@ -33,7 +33,7 @@ impl<F: Fs> StateFiles<F> {
     pub(in crate::node) fn cluster(&self) -> io::Result<Option<ClusterRecord>> {
         let Some(bytes) = read(&self.fs, &self.dir, CLUSTER)? else { return Ok(None) };
         let Some((disk, record)) = ClusterRecord::decode(&bytes) else {
-            tracing::warn!(dir = %self.dir.display(), "{CLUSTER} is corrupt: the cluster id is taken from the log");
+            tracing::warn!(dir = %self.dir.display(), "{CLUSTER} cannot be decoded: the cluster id is taken from the log");
             return Ok(Some(ClusterRecord::default()));
         };
         Ok((disk == self.disk).then_some(record))

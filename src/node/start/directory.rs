@@ -1,11 +1,12 @@
 //! A node's hold on its data directory: which directory the path means, whether the node may use it, and for how long.
 
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use raftmap_storage::fs::{File, Fs};
 use raftmap_storage::os::{OsDir, anchored};
-use raftmap_storage::{foreign_file, has_log};
+use raftmap_storage::{Kind, foreign_file, has_log};
 
 use crate::node::options::NodeOptions;
 use crate::node::{Node, StartError, Starting};
@@ -45,6 +46,10 @@ where
 /// Refuses a directory that the node must not open, before anything in it is touched.
 pub(super) fn check<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartError> {
     let dir = &options.config.dir;
+    // A path that cannot be looked at fails below.
+    if let Some(kind) = fs.identify(dir).ok().flatten().filter(|kind| !may_hold_log(kind, options)) {
+        return Err(kind.refusal("keep a log in", dir).into());
+    }
     if let Some(path) = foreign_file(fs, dir)? {
         return Err(StartError::ForeignFile { path });
     }
@@ -52,6 +57,18 @@ pub(super) fn check<F: Fs>(fs: &F, options: &NodeOptions) -> Result<(), StartErr
         return Err(StartError::NoMap { dir: dir.clone() });
     }
     Ok(())
+}
+
+/// A new, empty log one level above the data, or among certificates, is a mistaken path that would look like lost data.
+fn may_hold_log(kind: &Kind, options: &NodeOptions) -> bool {
+    let config = &options.config;
+    let is_own = |identity: &PathBuf| identity.canonicalize().ok() == config.dir.canonicalize().ok();
+    match kind {
+        Kind::DataDirectories(_) => false,
+        // A private map may share the directory of its program.
+        Kind::Certificates => options.private.is_some() || config.identity.as_ref().is_some_and(is_own),
+        kind => kind.is_directory(),
+    }
 }
 
 /// The options for the log of a read-only map, whose new entries and snapshots stay in memory. Its bound counts only the new

@@ -95,11 +95,11 @@ impl Format {
     }
 
     /// The format of a file that starts with `head`: `given`, or else detected, with JSON lines as the default.
-    pub(super) fn of(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, &'static str> {
+    pub(super) fn of(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, String> {
         match (unsupported::by_content(head), given) {
             (Some(why), _) => Err(why),
             (None, Some(format)) => Ok(format),
-            (None, None) => Self::detect(name, head),
+            (None, None) => Ok(Self::detect(name, head)?),
         }
     }
 

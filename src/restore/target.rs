@@ -1,0 +1,50 @@
+//! Whether a restore may create its data directory, found out without a change.
+
+use std::path::Path;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::os::{OsFs, anchored, check_writable};
+use raftmap_storage::types::{NodeId, Position};
+use raftmap_storage::{Identity, Kind, OpenError};
+
+use super::recovered::Left;
+use super::{Found, RestoreError, address, resolved};
+use crate::node::{NodeOptions, StartError};
+
+impl Found {
+    /// The dry run of [`restore`](Self::restore): checks the address and the data directory of `options`, and changes nothing.
+    ///
+    /// # Errors
+    /// What the restore would return for them.
+    pub fn check(&self, options: &NodeOptions) -> Result<(), RestoreError> {
+        address(options)?;
+        let dir = &anchored(&options.config.dir);
+        let kind = check_place(&OsFs, &self.0, dir)?;
+        check_writable(dir).map_err(|source| OpenError::Io { op: "write to", path: dir.clone(), source })?;
+        if kind != Some(Kind::DataDirectory) {
+            return Ok(());
+        }
+        let identity = Identity { cluster: self.0.cluster, node: NodeId(options.config.id) };
+        match raftmap_storage::verify(OsFs, dir, drop) {
+            Ok(log) if log.identity == identity && log.last == Position::ZERO => Ok(()),
+            Err(OpenError::Empty { .. }) => Ok(()),
+            Ok(_) | Err(OpenError::Damaged(_)) => Err(RestoreError::NotEmpty { dir: dir.clone() }),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// Refuses a source, a file, and a directory in which the log would replace another program's file. Returns what `dir` is.
+pub(super) fn check_place<F: Fs>(fs: &F, left: &Left<F>, dir: &Path) -> Result<Option<Kind>, RestoreError> {
+    let kind = fs.identify(dir).ok().flatten();
+    if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_directory()) {
+        return Err(kind.refusal("create a data directory at", dir).into());
+    }
+    if left.sources.iter().any(|source| resolved(&source.path) == resolved(dir)) {
+        return Err(RestoreError::NotEmpty { dir: dir.into() });
+    }
+    match raftmap_storage::foreign_file(fs, dir)? {
+        Some(path) => Err(StartError::ForeignFile { path }.into()),
+        None => Ok(kind),
+    }
+}

@@ -1,0 +1,226 @@
+//! Opens whatever was given as a backup. Its [`Kind`] is found out first: a plain backup is read in place, a pipe or a gzipped
+//! one through an unnamed temporary file, and anything else is named.
+//!
+//! What a stream can make this write is bounded twice: by the free space, and by its checksums, which are verified as it arrives.
+
+use std::io::{self, IsTerminal, Read};
+use std::path::{Path, PathBuf};
+
+use flate2::read::MultiGzDecoder;
+use raftmap_storage::Kind;
+use raftmap_storage::fs::{Fs, write_all_at};
+use raftmap_storage::os::{OsFile, OsFs, open_stream, unnamed_file};
+use raftmap_storage::snapshot::{Arriving, Reader, SnapshotError};
+
+/// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
+const UNVERIFIED_MAX: u64 = 16 << 20;
+
+/// Why something that was given as a backup was not read as one. It is not known to be damaged.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum SourceError {
+    /// It is something else.
+    #[error(
+        "{}{} is {kind}, and cannot be read as a backup; {}",
+        if *gzipped { "the content of " } else { "" }, path.display(), kind.advice()
+    )]
+    #[non_exhaustive]
+    OtherKind {
+        /// The source.
+        path: PathBuf,
+        /// What it is.
+        kind: Kind,
+        /// `kind` is that of the content after decompression.
+        gzipped: bool,
+    },
+    /// It is a terminal.
+    #[error("a backup is binary data, and {} is a terminal: use a pipe or name a file", path.display())]
+    #[non_exhaustive]
+    Terminal {
+        /// The source.
+        path: PathBuf,
+    },
+    /// Its gzip data is cut short or invalid.
+    #[error("cannot decompress {}: its gzip data is cut short or invalid; use another copy", path.display())]
+    #[non_exhaustive]
+    Gzip {
+        /// The source.
+        path: PathBuf,
+        /// The decoder's error.
+        source: io::Error,
+    },
+    /// It cannot be opened or read.
+    #[error("cannot read {}", path.display())]
+    #[non_exhaustive]
+    Read {
+        /// The source.
+        path: PathBuf,
+        /// The I/O error.
+        source: io::Error,
+    },
+    /// Its temporary copy cannot be written.
+    #[error("cannot pass {} through {}; set TMPDIR to a directory with room for it", path.display(), dir.display())]
+    #[non_exhaustive]
+    Spool {
+        /// The source.
+        path: PathBuf,
+        /// The directory for temporary files.
+        dir: PathBuf,
+        /// The I/O error.
+        source: io::Error,
+    },
+}
+
+/// Why a source gave no reader.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unread {
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    /// It is a backup, and fails a check.
+    #[error(transparent)]
+    Backup(#[from] SnapshotError),
+}
+
+/// What a source turned out to be.
+pub(crate) enum Identified {
+    /// A backup file, a directory that may hold a log, or nothing: the caller opens it by its path.
+    InPlace(Option<Kind>),
+    /// The backup in a stream, complete and verified.
+    Received(Box<Reader>),
+}
+
+/// Finds out what `path` is, and receives it if it is a stream.
+pub(crate) fn identify(fs: &impl Fs, path: &Path) -> Result<Identified, Unread> {
+    match fs.identify(path).map_err(|source| unreadable(path, source))? {
+        kind @ (None | Some(Kind::Backup | Kind::Snapshot | Kind::DataDirectory | Kind::Directory)) => {
+            Ok(Identified::InPlace(kind))
+        }
+        Some(Kind::Stream | Kind::Gzip) => Ok(Identified::Received(receive(path)?.into())),
+        Some(kind) => Err(other_kind(path, kind, false)),
+    }
+}
+
+/// Opens and verifies a backup.
+pub(crate) fn open_backup(path: &Path) -> Result<Reader, Unread> {
+    match identify(&OsFs, path)? {
+        Identified::InPlace(Some(kind)) if kind.is_directory() => Err(other_kind(path, kind, false)),
+        Identified::InPlace(_) => Ok(Reader::open_file(&OsFs, path)?),
+        Identified::Received(reader) => Ok(*reader),
+    }
+}
+
+fn receive(path: &Path) -> Result<Reader, Unread> {
+    let input = open_stream(path).map_err(|source| unreadable(path, source))?;
+    if input.is_terminal() {
+        return Err(SourceError::Terminal { path: path.into() }.into());
+    }
+    let dir = std::env::temp_dir();
+    // A tenth is left to the other programs that need the directory.
+    let room = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
+    Stream::new(path, input)?.spool(&dir, room)
+}
+
+/// A source that is read in order, and decompressed if need be.
+struct Stream<'a> {
+    path: &'a Path,
+    input: Box<dyn Read + 'a>,
+    gzipped: bool,
+    /// The last bytes read; none at the end.
+    piece: Vec<u8>,
+}
+
+impl<'a> Stream<'a> {
+    /// Reads the first piece.
+    fn new(path: &'a Path, input: impl Read + 'a) -> Result<Self, Unread> {
+        let mut stream = Self { path, input: Box::new(input), gzipped: false, piece: Vec::new() };
+        stream.read_piece()?;
+        if Kind::of_head(&stream.piece) == Kind::Gzip {
+            let input = Box::new(MultiGzDecoder::new(io::Cursor::new(stream.piece).chain(stream.input)));
+            stream = Self { path, input, gzipped: true, piece: Vec::new() };
+            stream.read_piece()?;
+        }
+        Ok(stream)
+    }
+
+    fn read_piece(&mut self) -> Result<(), SourceError> {
+        self.piece.clear();
+        match self.input.by_ref().take(Kind::HEAD as u64).read_to_end(&mut self.piece) {
+            Ok(_) => Ok(()),
+            Err(source) if self.gzipped && source.raw_os_error().is_none() => {
+                Err(SourceError::Gzip { path: self.path.into(), source })
+            }
+            Err(source) => Err(unreadable(self.path, source)),
+        }
+    }
+
+    /// Copies the stream to a file of at most `room` bytes in `dir`, and verifies that.
+    fn spool(mut self, dir: &Path, room: u64) -> Result<Reader, Unread> {
+        let (path, gzipped) = (self.path, self.gzipped);
+        let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
+        let begins_as = Kind::of_head(&self.piece);
+        // The start of a backup may be damaged.
+        if !matches!(begins_as, Kind::Backup | Kind::Unknown) {
+            return Err(other_kind(path, begins_as, gzipped));
+        }
+        let file: OsFile = unnamed_file(dir).map_err(no_room)?;
+        let (mut arriving, mut length) = (Arriving::new(path), 0);
+        while !self.piece.is_empty() {
+            let end = length + self.piece.len() as u64;
+            if end > room {
+                return Err(no_room(io::ErrorKind::StorageFull.into()).into());
+            }
+            write_all_at(&file, &self.piece, length).map_err(no_room)?;
+            length = end;
+            match arriving.verify_up_to(&file, length.saturating_sub(UNVERIFIED_MAX)) {
+                Err(_) if begins_as == Kind::Unknown => return Err(other_kind(path, begins_as, gzipped)),
+                verified => verified?,
+            }
+            self.read_piece()?;
+        }
+        match Kind::of_file(&file).map_err(no_room)? {
+            Kind::Backup => Ok(Reader::of_file(file, path)?),
+            kind => Err(other_kind(path, kind, gzipped)),
+        }
+    }
+}
+
+fn other_kind(path: &Path, kind: Kind, gzipped: bool) -> Unread {
+    SourceError::OtherKind { path: path.into(), kind, gzipped }.into()
+}
+
+fn unreadable(path: &Path, source: io::Error) -> SourceError {
+    SourceError::Read { path: path.into(), source }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::snapshot::{Header, Writer, file_name};
+    use raftmap_storage::types::{ClusterId, Membership, Position};
+
+    use super::*;
+
+    fn backup(dir: &Path, content: u64) -> Vec<u8> {
+        let position = Position::new(content, 1);
+        let header = Header { position, cluster: ClusterId([1; 16]), membership: Membership::default() };
+        let mut writer = Writer::create(OsFs, dir, header).unwrap();
+        writer.write(&vec![7; content as usize]).unwrap();
+        writer.publish().unwrap();
+        std::fs::read(dir.join(file_name(position))).unwrap()
+    }
+
+    #[test]
+    fn a_stream_is_copied_only_while_its_checksums_match_and_there_is_room() {
+        let temp = tempfile::tempdir().unwrap();
+        let (dir, path) = (temp.path(), Path::new("pipe"));
+        let spool = |input: &mut dyn Read, room| Stream::new(path, input).unwrap().spool(dir, room);
+        let long = backup(dir, UNVERIFIED_MAX + 500_000);
+        let room = UNVERIFIED_MAX + (1 << 20);
+        assert_eq!(spool(&mut &long[..], room).unwrap().id().length, long.len() as u64);
+        assert!(matches!(spool(&mut &long[..], 1 << 20), Err(Unread::Source(SourceError::Spool { .. }))));
+        let endless = spool(&mut long[..200_000].chain(io::repeat(0)), room);
+        assert!(matches!(endless, Err(Unread::Backup(SnapshotError::Damaged { .. }))), "{endless:?}");
+        let zeros = spool(&mut io::repeat(0), room);
+        assert!(matches!(zeros, Err(Unread::Source(SourceError::OtherKind { .. }))), "{zeros:?}");
+        assert_eq!(std::fs::read_dir(dir).unwrap().count(), 1);
+    }
+}
