@@ -21,8 +21,9 @@ const WALL_SLEEP_MAX: Duration = Duration::from_secs(60);
 /// The pause between two tries to store the anchor on a full disk.
 const STORE_PAUSE: Duration = Duration::from_secs(1);
 
-/// The most renewals in a row. After a longer leap of the wall clock the sessions expire, and their client opens a new one.
-const RENEWALS_MAX: u64 = 4_096;
+/// The most renewals in a row: nearly two years with the default session TTL. After a longer sleep or leap of the wall clock the
+/// sessions expire, and their client opens a new one.
+const RENEWALS_MAX: u64 = 32_768;
 
 /// A log time and a wall-clock time that were the same moment. It stays as long as the wall clock is not set back, so rounding
 /// errors do not add up over many runs.

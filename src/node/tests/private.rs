@@ -179,6 +179,17 @@ fn log_time_follows_the_wall_clock_forwards_and_never_backwards() {
 }
 
 #[test]
+fn a_leap_of_the_wall_clock_by_years_does_not_fill_the_log_with_renewals() {
+    let mut world = private(Some(1 << 40));
+    world.open(0);
+    let before = world.map().applied();
+    world.nodes[0].1.wall_ms = Some((1 << 40) + 3 * 365 * 24 * 3_600_000);
+    let session = world.open(0);
+    world.commit(session, Transaction::new().put("k", ""));
+    assert!(world.map().applied().index.0 < before.index.0 + 10);
+}
+
+#[test]
 fn many_runs_add_no_drift_and_each_begins_without_the_expired_keys() {
     let mut world = private(Some(1 << 40));
     let session = world.open(0);
