@@ -72,6 +72,10 @@ impl Default for Timing {
 pub(crate) const TICK: Duration = Duration::from_millis(10);
 /// The lowest size limit of the log: one small entry, a hard state and a no-op must fit.
 pub const MAX_RAFT_STATE_MIN: u64 = 1_000;
+/// The least memory that a member can be given. Its process needs more than that before it holds a key.
+pub(crate) const MEMBER_MEMORY_MIN: u64 = 16 << 20;
+/// The least memory that a private map can be given. A smaller number is meant as MiB or GiB.
+pub(crate) const PRIVATE_MEMORY_MIN: u64 = 1 << 20;
 /// The default size limit of the log.
 pub const MAX_RAFT_STATE_DEFAULT: u64 = 64 << 20;
 

@@ -3,6 +3,7 @@
 //! Each subcommand has a file in `commands` with its arguments and one function that runs it. That function returns an [`Exit`]
 //! or a [`Failure`]. Only this file prints failures and sets the exit code.
 
+mod allocator;
 mod args;
 mod commands;
 mod exit;
@@ -196,6 +197,13 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
 /// Parses the command line, runs the command, and returns the exit code.
 pub(crate) fn main() -> ExitCode {
     let cli = parse();
+    // These hold a whole map, and start no other program that would inherit the setting.
+    if matches!(
+        cli.command,
+        Command::Serve(_) | Command::Backup(_) | Command::Restore(_) | Command::Export(_)
+    ) {
+        allocator::restart_with_one_arena();
+    }
     stderr::take_panics();
     start_log(&cli.command);
     let style = if cli.json { Style::Json } else { Style::Human };

@@ -18,15 +18,19 @@ pub(in crate::node) struct OwnRuntime(Arc<Inner>);
 #[derive(Debug)]
 struct Inner(Option<Runtime>, Handle);
 
+/// Half of the processors: the log writer and other work have their own threads.
+pub(in crate::node) fn worker_threads() -> usize {
+    (std::thread::available_parallelism().map_or(1, usize::from) / 2).clamp(1, THREADS_MAX)
+}
+
 impl OwnRuntime {
-    /// Uses half of the processors: the log writer and other work have their own threads. Without a network, one thread is enough.
+    /// Without a network, one thread is enough.
     ///
     /// # Errors
     /// The system is out of threads or file descriptors.
     pub(in crate::node) fn start(has_network: bool) -> io::Result<Self> {
-        let processors = || std::thread::available_parallelism().map_or(1, usize::from);
         let runtime = Builder::new_multi_thread()
-            .worker_threads(if has_network { (processors() / 2).clamp(1, THREADS_MAX) } else { 1 })
+            .worker_threads(if has_network { worker_threads() } else { 1 })
             .thread_name("raftmap-node")
             .enable_all()
             .build()?;

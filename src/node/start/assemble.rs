@@ -49,6 +49,7 @@ pub(in crate::node) fn run<F: Fs>(
     opened: Opened<F>,
 ) -> Result<Node, StartError> {
     let (usual, usable) = (Bounds::default(), opened.memory);
+    memory::warn_if_short(usable.filter(|_| options.private.is_none()));
     let [peer_bytes, client_bytes] =
         [usual.peer_bytes, usual.client_bytes].map(|usual| memory::queue_bytes(usual, usable));
     let shared = Arc::new(Shared::new(Bounds { peer_bytes, client_bytes, ..usual }));

@@ -3,23 +3,47 @@
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use rustix::process::{Resource, getrlimit};
-
+use super::address_space;
+use crate::config::MEMBER_MEMORY_MIN;
+use crate::node::io::runtime::worker_threads;
 use crate::wire::client::REQUEST_MAX;
 
 /// One queue takes at most this fraction of the memory.
 const QUEUE_SHARE: u64 = 32;
+/// The threads that a node may have at once besides those of its runtime: five permanent ones, and some for snapshots and backups.
+const OTHER_THREADS: u64 = 10;
+/// With less memory, the part that the quota reserves does not hold a busy member's queues.
+const MEMBER_SAFE_FROM: u64 = 96 << 20;
+
+/// Warns if the quota cannot keep a member within its memory.
+pub(super) fn warn_if_short(memory: Option<u64>) {
+    if let Some(memory) = memory.filter(|memory| *memory < MEMBER_SAFE_FROM) {
+        tracing::warn!(
+            "this member can use only {} MiB of memory, and may run out of it under load whatever the quota: leave it at least {} MiB",
+            memory >> 20,
+            MEMBER_SAFE_FROM >> 20
+        );
+    }
+}
 
 /// The usable memory in bytes, at most `given`. `None`: no limit is known.
 pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
-    let resources = [Resource::Data, Resource::As].map(|resource| getrlimit(resource).current);
+    // Other members would take a smaller figure for a mistake, and ignore it.
+    let left = address_space::usable(|| worker_threads() as u64 + OTHER_THREADS)
+        .map(|left| left.max(MEMBER_MEMORY_MIN));
     #[cfg(target_os = "macos")]
     let given = given.into_iter().chain(ram_of_macos());
-    resources.into_iter().flatten().chain(given).chain(of_system(read_small)).min()
+    left.into_iter().chain(given).chain(of_system(read_small)).min()
+}
+
+/// The bytes in a line such as `MemTotal: 8 kB`.
+pub(super) fn field_bytes(text: &str, name: &str) -> Option<u64> {
+    let field = text.lines().find_map(|line| line.strip_prefix(name))?;
+    field.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
 }
 
 /// A file of `/proc` or `/sys`. These have no length, and would be read in pieces from 32 bytes up.
-fn read_small(path: &Path) -> Option<String> {
+pub(super) fn read_small(path: &Path) -> Option<String> {
     let mut text = String::with_capacity(4_096);
     std::fs::File::open(path).ok()?.take(u64::MAX).read_to_string(&mut text).ok().map(|_| text)
 }
@@ -38,10 +62,7 @@ fn ram_of_macos() -> Option<u64> {
 
 /// The smallest limit in Linux's `/proc` and cgroup files.
 fn of_system(read: impl Fn(&Path) -> Option<String>) -> Option<u64> {
-    let ram = read("/proc/meminfo".as_ref()).and_then(|text| {
-        let total = text.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
-        total.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()?.checked_mul(1_024)
-    });
+    let ram = read("/proc/meminfo".as_ref()).and_then(|text| field_bytes(&text, "MemTotal:"));
     let groups = read("/proc/self/cgroup".as_ref()).unwrap_or_default();
     // Version 2 writes `max` for no limit.
     let limits = groups.lines().flat_map(limit_files).filter_map(|file| read(&file)?.trim().parse().ok());

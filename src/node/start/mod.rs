@@ -1,5 +1,6 @@
 //! Starting a node: preflight checks, recovery of the data directory, and the assembly of its threads.
 
+mod address_space;
 pub(super) mod assemble;
 pub(super) mod directory;
 pub(super) mod memory;

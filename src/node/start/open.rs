@@ -98,10 +98,17 @@ impl Sizes {
         Self { first_segment_bytes: Some(FIRST_SEGMENT_BYTES), shrunk_bytes, ..self }
     }
 
-    /// These sizes, with shorter queues if memory is short.
+    /// These sizes, with shorter queues and smaller segments if memory is short: entries stay in memory until their segment is sealed.
     fn within(self, memory: Option<u64>) -> Self {
+        // The segments of a log with this bound are a quarter of it.
+        let short = Options::new(memory.map(|memory| memory / 8), self.log.payload_max);
+        let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
         Self {
+            log: Options { segment_bytes, ..self.log },
+            shrunk_bytes: 2 * segment_bytes,
+            tail_bytes: memory::queue_bytes(self.tail_bytes, memory),
+            inflight_bytes: memory::queue_bytes(self.inflight_bytes, memory),
             uncommitted_bytes: memory::queue_bytes(uncommitted, memory) as u64,
             history_bytes: memory::queue_bytes(self.history_bytes, memory),
             read_snapshots: ReadSnapshotLimits {

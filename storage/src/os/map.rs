@@ -26,6 +26,10 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
 #[cfg(target_os = "linux")]
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
+    // Under a limit on address space, a map would take what the quota has promised to keys.
+    if rustix::process::getrlimit(rustix::process::Resource::As).current.is_some() {
+        return Ok(Arc::new(Positioned::new(file)?));
+    }
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
     // the writer that sealed it, after the one `SealedSegment` that maps it is dropped (`wal/recycle.rs`). So the mapped bytes do

@@ -1,0 +1,112 @@
+//! What is left of a limit on address space (`ulimit -v`) or on data (`ulimit -d`).
+//!
+//! Unlike RAM and cgroups, these count memory that is mapped and never used: the stacks of threads, and in address space also the
+//! program's code and 64 MiB that glibc's allocator reserves for each thread. A thread cannot use another's reservation, and the
+//! process aborts once it has used up its own and the rest of the limit.
+
+use std::sync::OnceLock;
+
+use rustix::process::{Resource, getrlimit};
+
+use super::memory::read_small;
+
+/// The stack of a thread.
+const STACK_BYTES: u64 = 2 << 20;
+/// The buffers of the network and the log, which are mapped in full and seldom filled.
+const BUFFER_BYTES: u64 = 16 << 20;
+/// What glibc reserves for an arena. It gives each thread its own, up to a maximum number.
+const ARENA_BYTES: u64 = 64 << 20;
+
+/// What a process had mapped when its first node started, and the most arenas that it gets besides the main one.
+#[derive(Clone, Copy, Debug)]
+struct Process {
+    address_space: u64,
+    data: u64,
+    more_arenas: u64,
+}
+
+/// The bytes that the limits leave to a node that starts this many threads. `None`: there is no such limit.
+pub(super) fn usable(threads: impl FnOnce() -> u64) -> Option<u64> {
+    // Measured once: later figures include the map, and a quota must not move with them.
+    static PROCESS: OnceLock<Process> = OnceLock::new();
+    let [address_space, data] = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
+    address_space.or(data)?;
+    let threads = threads();
+    let process = PROCESS.get_or_init(|| {
+        let process = Process::measure();
+        if address_space.is_some_and(|limit| process.arena_bytes(threads) > limit / 4) {
+            tracing::warn!(
+                "the allocator reserves much of this process's limit on address space, which lowers the quota: start the process \
+                 with MALLOC_ARENA_MAX=1"
+            );
+        }
+        process
+    });
+    process.left_of(address_space, data, threads)
+}
+
+impl Process {
+    fn measure() -> Self {
+        let status = read_small("/proc/self/status".as_ref()).unwrap_or_default();
+        let bytes = |name| super::memory::field_bytes(&status, name).unwrap_or(0);
+        let setting = |name| std::env::var(name).ok();
+        let more_arenas = match cfg!(all(target_os = "linux", target_env = "gnu")) {
+            true => arenas_max(setting("GLIBC_TUNABLES"), setting("MALLOC_ARENA_MAX")) - 1,
+            false => 0,
+        };
+        Self { address_space: bytes("VmSize:"), data: bytes("VmData:"), more_arenas }
+    }
+
+    fn arena_bytes(&self, threads: u64) -> u64 {
+        self.more_arenas.min(threads) * ARENA_BYTES
+    }
+
+    fn left_of(&self, address_space: Option<u64>, data: Option<u64>, threads: u64) -> Option<u64> {
+        let left =
+            |limit: u64, mapped: u64| limit.saturating_sub(mapped + BUFFER_BYTES + threads * STACK_BYTES);
+        let address_space = address_space.map(|limit| {
+            let left = left(limit, self.address_space);
+            // Where arenas take everything, the map still has the room within one of them.
+            left.saturating_sub(self.arena_bytes(threads)).max(left.min(ARENA_BYTES / 2))
+        });
+        address_space.into_iter().chain(data.map(|limit| left(limit, self.data))).min()
+    }
+}
+
+/// The most arenas that glibc makes, by the two variables that set it.
+fn arenas_max(tunables: Option<String>, variable: Option<String>) -> u64 {
+    let tunables = tunables.unwrap_or_default();
+    let tuned = tunables.split(':').rev().find_map(|tunable| tunable.strip_prefix("glibc.malloc.arena_max="));
+    let set =
+        tuned.or(variable.as_deref()).and_then(|number| number.parse().ok()).filter(|arenas| *arenas > 0);
+    // The default is eight for each of the machine's processors, so about one for each of a node's threads.
+    set.unwrap_or(u64::MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn what_is_mapped_and_what_threads_will_reserve_is_not_usable() {
+        let left = |more_arenas, address_space: Option<u64>, data: Option<u64>| {
+            let process = Process { address_space: 50 << 20, data: 10 << 20, more_arenas };
+            let [address_space, data] = [address_space, data].map(|limit| limit.map(|limit| limit << 20));
+            process.left_of(address_space, data, 10).map(|bytes| bytes >> 20)
+        };
+        assert_eq!(left(0, None, None), None);
+        assert_eq!(left(0, Some(512), None), Some(512 - 50 - 36));
+        assert_eq!(left(3, Some(512), None), Some(512 - 50 - 36 - 3 * 64));
+        assert_eq!(left(99, Some(2_048), None), Some(2_048 - 50 - 36 - 10 * 64));
+        assert_eq!(left(99, Some(512), None), Some(32));
+        assert_eq!(left(99, Some(2_048), Some(512)), Some(512 - 10 - 36));
+    }
+
+    #[test]
+    fn the_number_of_arenas_is_read_as_glibc_reads_it() {
+        let arenas =
+            |tunables: &str, variable: &str| arenas_max(Some(tunables.into()), Some(variable.into()));
+        assert_eq!([arenas("", "2"), arenas("a=1:glibc.malloc.arena_max=3", "2")], [2, 3]);
+        assert_eq!([arenas("", "0"), arenas("", ""), arenas_max(None, None)], [u64::MAX; 3]);
+    }
+}
