@@ -208,7 +208,7 @@ pub mod cluster {
     pub use crate::wire::client::{Metrics, NodeStatus};
     pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
     pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
-    pub use crate::wire::quota::Quota;
+    pub use crate::wire::quota::{Quota, QuotaSource};
     pub use crate::wire::report::{NodeReport, Readiness};
 }
 

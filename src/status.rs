@@ -12,6 +12,7 @@ use crate::wire::addresses::WrongAddress;
 use crate::wire::client::NodeStatus;
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
+use crate::wire::quota::QuotaSource;
 use crate::wire::report::NodeReport;
 
 /// One server's responses, or the error.
@@ -184,6 +185,12 @@ pub fn wrong_addresses(rows: &[Row]) -> Vec<&WrongAddress> {
     all
 }
 
+/// What determines the quota, from the leader's metrics.
+pub fn quota_source(rows: &[Row]) -> Option<QuotaSource> {
+    let leader = leader(answered(rows))?;
+    QuotaSource::from_counters(&rows.iter().find(|row| row.answer.as_ref() == Ok(leader))?.counters)
+}
+
 /// The JSON name of a bootstrap state, and its description for the table.
 pub fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static str>) {
     match state {
@@ -244,6 +251,7 @@ pub fn object(rows: &[Row]) -> Value {
         "revoked": revoked_anywhere(rows),
         "used_bytes": usage(rows).map(|(used, _)| used),
         "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
+        "quota_set_by": quota_source(rows).map(|source| source.to_string()),
     })
 }
 

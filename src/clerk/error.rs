@@ -9,6 +9,7 @@ use crate::clerk::{ConnectError, Pending};
 use crate::kv::LimitError;
 use crate::wire::client::{Aborted, Refusal};
 use crate::wire::members::AdminError;
+use crate::wire::quota::QuotaSource;
 
 /// The result of a call.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
@@ -126,17 +127,16 @@ pub enum Error {
         "the cluster id has changed: the servers were restored or bootstrapped again, and earlier writes may be missing"
     )]
     ClusterChanged,
-    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, deletes and non-growing writes still work.
-    #[error(
-        "the write would grow the map beyond its quota, {used} of {quota} bytes are used: delete keys, add memory, or set a \
-         larger quota with `set_quota`"
-    )]
+    /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, locks, and writes that do not grow it still work.
+    #[error("the write would grow the map beyond its quota, {used} of {quota} bytes are used{}", way_out(*set_by))]
     #[non_exhaustive]
     QuotaExceeded {
         /// The map's size in bytes.
         used: u64,
         /// Its quota in bytes.
         quota: u64,
+        /// What determines the quota. `None`: the leader is of version 0.3.0, and does not say.
+        set_by: Option<QuotaSource>,
     },
     /// Not done, and a retry cannot help: the [rights](crate::net::identity::Rights) in this client's certificate do not cover
     /// a key of the call.
@@ -262,6 +262,17 @@ impl Error {
     }
 }
 
+/// The end of the message of [`Error::QuotaExceeded`].
+fn way_out(set_by: Option<QuotaSource>) -> String {
+    let memory = match set_by {
+        Some(QuotaSource::Setting) => "",
+        Some(QuotaSource::Member { .. }) => " give that node more memory, remove it if it is gone for good,",
+        Some(QuotaSource::Process { .. }) | None => " add memory,",
+    };
+    let source = set_by.map(|source| format!("; the quota is set by {source}")).unwrap_or_default();
+    format!("{source}: delete keys,{memory} or set a larger quota with `set_quota`")
+}
+
 fn limit_of(text: &str) -> Option<Limit> {
     let prefixes = [
         (LimitError::KEY_EMPTY, Limit::KeyEmpty),
@@ -300,7 +311,10 @@ impl From<Refusal> for Error {
             Refusal::PermissionDenied { key, is_range, is_write } => {
                 Self::PermissionDenied { key, is_range, is_write }
             }
-            Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota },
+            Refusal::QuotaExceeded { used, quota } => Self::QuotaExceeded { used, quota, set_by: None },
+            Refusal::AtQuota { used, quota, set_by } => {
+                Self::QuotaExceeded { used, quota, set_by: Some(set_by) }
+            }
         }
     }
 }

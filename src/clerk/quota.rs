@@ -3,9 +3,14 @@
 use super::deadline::Countdown;
 use super::error::Result;
 use super::{Clerk, MemberError, unexpected};
-use crate::wire::client::{Answer, Ask};
+use crate::wire::client::{Answer, Ask, Metrics};
 use crate::wire::members::AdminRequest;
-use crate::wire::quota::Quota;
+use crate::wire::quota::{Quota, QuotaSource};
+
+/// The smallest quota that has room for a key: one byte, and the overhead of a pair.
+const QUOTA_MIN: u64 = 65;
+/// The quota that freezes the map's size.
+const FROZEN: u64 = 1;
 
 impl Clerk {
     /// How large the map is, and the size at which writes that grow it fail with
@@ -18,13 +23,31 @@ impl Clerk {
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
         let left = self.with_deadline(end.left());
-        match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Quota)).await? {
-            Answer::Quota(quota) => Ok(quota),
+        let mut quota =
+            match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Quota)).await? {
+                Answer::Quota(quota) => quota,
+                other => return Err(unexpected(&other)),
+            };
+        quota.set_by = match quota.set {
+            Some(_) => Some(QuotaSource::Setting),
+            None => {
+                QuotaSource::from_counters(&self.with_deadline(end.left()).server_metrics().await?.counters)
+            }
+        };
+        Ok(quota)
+    }
+
+    /// The counters of the server that this client is directed to: after a linearizable read, the leader.
+    #[doc(hidden)]
+    pub async fn server_metrics(&self) -> Result<Metrics> {
+        match self.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Metrics)).await? {
+            Answer::Metrics(metrics) => Ok(metrics),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, derived from the voters' memory.
+    /// A quota of 1 freezes the map's size; any other must have room for a key, which takes 65 bytes.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -38,8 +61,14 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier.
+    /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier, nor
+    /// keep the way back to it open with [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
+        if let Some(bytes) = bytes.filter(|bytes| *bytes < QUOTA_MIN && *bytes != FROZEN) {
+            return Err(MemberError::Refused(format!(
+                "a quota of {bytes} bytes has no room for a single key: give a size of at least {QUOTA_MIN} bytes"
+            )));
+        }
         let end = Countdown::start(self.deadline);
         // Checks the leader's version first: an old leader would not understand the admin request, and would not report that.
         self.quota().await?;

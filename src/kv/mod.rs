@@ -48,7 +48,7 @@ pub use self::snapshot::read::{Restore, RestoreError};
 pub use self::snapshot::write::{Chunks, Image};
 pub use self::span::{MalformedSpan, Span};
 pub(crate) use self::span::{SpanBuilder, SpanWrite};
-pub use self::store::footprint::Growth;
+pub use self::store::footprint::{Conditions, Growth};
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::PREFETCH_KEYS;
 pub use self::transaction::{

@@ -54,7 +54,7 @@ impl OpenOptions {
         Self { wall_clock_ttls: true, ..self }
     }
 
-    /// The bytes of memory that the map may use, as [`NodeOptions::memory`](crate::NodeOptions::memory).
+    /// The bytes of memory that the map may use, as [`NodeOptions::memory`](crate::NodeOptions::memory). At least 1 MiB.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }

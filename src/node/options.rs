@@ -9,7 +9,7 @@ use raftmap_storage::types::NodeId;
 use super::OpenOptions;
 use super::io::worker::Threading;
 use super::replica::LogGrowth;
-use crate::config::{NodeConfig, ticks};
+use crate::config::{MEMBER_MEMORY_MIN, NodeConfig, PRIVATE_MEMORY_MIN, ticks};
 use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
@@ -91,6 +91,15 @@ pub enum OptionsError {
         asked: u32,
         /// The newest supported version.
         newest: u32,
+    },
+    /// Too little memory to run in: the number is probably meant in another unit.
+    #[error("a memory of {bytes} bytes is below the minimum of {} MiB: is it meant in another unit?", least >> 20)]
+    #[non_exhaustive]
+    Memory {
+        /// The configured bytes.
+        bytes: u64,
+        /// The minimum in bytes.
+        least: u64,
     },
 }
 
@@ -202,7 +211,7 @@ impl NodeOptions {
 
     /// The bytes of memory that this node may use, if it shares its process or machine. The [quota](crate::Clerk::quota) and the
     /// bounds of its queues are derived from it. The default and the maximum are the smallest of the machine's RAM, the cgroup's
-    /// limit and the process's resource limits.
+    /// limit and the process's resource limits. The minimum is 16 MiB.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }
@@ -238,6 +247,9 @@ impl NodeOptions {
         if !self.join.is_empty() && self.max_protocol.has_static_membership() {
             return Err(OptionsError::JoinsByTwo);
         }
+        if let Some(bytes) = self.memory.filter(|bytes| *bytes < self.least_memory()) {
+            return Err(OptionsError::Memory { bytes, least: self.least_memory() });
+        }
         match self.address().socket() {
             Some(address)
                 if !self.join.is_empty() && (address.ip().is_unspecified() || address.port() == 0) =>
@@ -246,6 +258,10 @@ impl NodeOptions {
             }
             _ => Ok(()),
         }
+    }
+
+    fn least_memory(&self) -> u64 {
+        if self.private.is_some() { PRIVATE_MEMORY_MIN } else { MEMBER_MEMORY_MIN }
     }
 
     /// See [`wait_unit`](Self::wait_unit).
@@ -309,6 +325,9 @@ mod tests {
         assert!(options().validate().is_ok());
         refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 3");
         refuse(options().max_protocol(4), "protocol 4");
+        refuse(options().memory(0), "0 bytes is below the minimum of 16 MiB");
+        refuse(options().memory(4_096), "4096 bytes");
+        assert!(options().memory(16 << 20).validate().is_ok());
         refuse(options().peers([(0, address("a:1")), (4, address("b:1"))]), "begin at 1");
         refuse(options().peers([(3, address("a:1"))]), "not among its own peers [3]");
         refuse(

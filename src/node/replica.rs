@@ -7,6 +7,7 @@ mod compaction;
 mod earlier_runs;
 mod expiry;
 mod full_disk;
+mod headroom;
 mod idle;
 mod leaving;
 mod lending;

@@ -14,7 +14,7 @@ use super::WireError;
 use super::addresses::Addresses;
 use super::cluster::{ClusterInfo, Init};
 use super::members::{Members, NodeInfo};
-use super::quota::Quota;
+use super::quota::{Quota, QuotaSource};
 pub use super::welcome::{ClientHello, NodeCluster, ServerHello, Welcome};
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Aborted;
@@ -437,7 +437,7 @@ pub enum Refusal {
     AdminRequest(AdminError),
     /// The request needs the identity of a member, or of a client named `operator`.
     NotAllowed,
-    /// The write would grow the map beyond its quota. Clients of 0.2.0 and earlier are told `NoSpace`.
+    /// [`AtQuota`](Self::AtQuota), from a node or for a client of version 0.3.0.
     QuotaExceeded {
         /// The map's size in bytes.
         used: u64,
@@ -453,6 +453,15 @@ pub enum Refusal {
         is_range: bool,
         /// Whether it was to be written.
         is_write: bool,
+    },
+    /// The write would grow the map beyond its quota. Clients of 0.3.0 are told `QuotaExceeded`, and earlier ones `NoSpace`.
+    AtQuota {
+        /// The map's size in bytes.
+        used: u64,
+        /// Its quota.
+        quota: u64,
+        /// What determines the quota.
+        set_by: QuotaSource,
     },
 }
 

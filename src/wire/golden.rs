@@ -265,9 +265,22 @@ fn quotas() {
     check_request(Ask::Quota, "0511");
     check_request(Ask::AdminRequest(AdminRequest::Quota(Some(9))), "050b050109");
     check_request(Ask::AdminRequest(AdminRequest::Quota(None)), "050b0500");
-    let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8) };
+    let quota = super::quota::Quota { used: 7, limit: Some(8), set: None, automatic: Some(8), set_by: None };
     check_response(Ok(Answer::Quota(quota)), "050012070108000108");
     check_response(Err(Refusal::QuotaExceeded { used: 7, quota: 8 }), "05010b0708");
+    let at_quota = |set_by| Refusal::AtQuota { used: 7, quota: 8, set_by };
+    check_response(Err(at_quota(super::quota::QuotaSource::Setting)), "05010d070800");
+    check_response(Err(at_quota(super::quota::QuotaSource::Member { id: 3, memory: 9 })), "05010d0708010309");
+    check_response(Err(at_quota(super::quota::QuotaSource::Process { memory: 9 })), "05010d07080209");
+
+    let named = at_quota(super::quota::QuotaSource::Setting);
+    for (protocol_max, expected) in
+        [(2, Refusal::NoSpace), (3, Refusal::QuotaExceeded { used: 7, quota: 8 }), (4, named.clone())]
+    {
+        let mut refusal = named.clone();
+        ClientHello { protocol_min: 1, protocol_max }.adapt(&mut refusal);
+        assert_eq!(refusal, expected);
+    }
     let key = Bytes::from_static(b"k");
     check_response(Err(Refusal::PermissionDenied { key, is_range: false, is_write: true }), "05010c016b0001");
 }
@@ -336,8 +349,9 @@ fn hellos_of_clients_and_their_answers() {
     for (hello, cluster, said, answer, read) in [
         (up_to(1), id, "0101", "0107", welcome(0, NodeCluster::Untold)),
         (up_to(2), id, "0102", "020703", welcome(3, NodeCluster::Untold)),
-        (ClientHello::OURS, NodeCluster::NoId, "0103", "03070300", welcome(3, NodeCluster::NoId)),
-        (ClientHello::OURS, id, "0103", &with_id, welcome(3, id)),
+        (ClientHello::OURS, NodeCluster::NoId, "0104", "03070300", welcome(3, NodeCluster::NoId)),
+        (up_to(3), id, "0103", &with_id, welcome(3, id)),
+        (ClientHello::OURS, id, "0104", &with_id, welcome(3, id)),
     ] {
         let bytes = welcome(3, cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [said, answer]);

@@ -1,5 +1,8 @@
 //! The quota of the map, as a node reports it.
 
+use std::collections::BTreeMap;
+use std::fmt;
+
 use serde::{Deserialize, Serialize};
 
 /// The size and quota of the map. All sizes are bytes of keys and values, plus the overhead of each pair and each TTL.
@@ -14,4 +17,67 @@ pub struct Quota {
     pub set: Option<u64>,
     /// The quota that follows from the smallest memory of a voter. `None`: no voter's memory is known.
     pub automatic: Option<u64>,
+    /// What determines `limit`. `None`: there is no quota, or the leader is of version 0.3.0 and does not say. Not serialized.
+    #[serde(skip)]
+    pub set_by: Option<QuotaSource>,
+}
+
+/// What determines the quota, and so what to change for a larger one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub enum QuotaSource {
+    /// A call of [`Clerk::set_quota`](crate::Clerk::set_quota).
+    Setting,
+    /// The voter with the least memory. It counts while it is down too, until it is removed.
+    #[non_exhaustive]
+    Member {
+        /// Its node id.
+        id: u64,
+        /// The bytes of memory that it may use.
+        memory: u64,
+    },
+    /// The memory of a private map.
+    #[non_exhaustive]
+    Process {
+        /// The bytes of memory that it may use.
+        memory: u64,
+    },
+}
+
+/// The gauge with the id of the member that determines the quota; 0 if none does.
+const MEMBER: &str = "map_quota_member_now";
+/// The gauge with the memory that determines the quota; 0 if the quota is set.
+const MEMORY: &str = "map_quota_memory_bytes_now";
+
+impl QuotaSource {
+    /// The source as two gauges among a node's counters.
+    pub(crate) fn counters(self) -> [(&'static str, u64); 2] {
+        let (id, memory) = match self {
+            Self::Setting => (0, 0),
+            Self::Member { id, memory } => (id, memory),
+            Self::Process { memory } => (0, memory),
+        };
+        [(MEMBER, id), (MEMORY, memory)]
+    }
+
+    /// The source that a node's counters report.
+    #[doc(hidden)]
+    pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
+        Some(match (*counters.get(MEMBER)?, *counters.get(MEMORY)?) {
+            (_, 0) => Self::Setting,
+            (0, memory) => Self::Process { memory },
+            (id, memory) => Self::Member { id, memory },
+        })
+    }
+}
+
+/// Completes the words "set by".
+impl fmt::Display for QuotaSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Setting => f.write_str("an operator"),
+            Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory >> 20),
+            Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory >> 20),
+        }
+    }
 }

@@ -5,6 +5,7 @@ use raftmap_storage::types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use super::WireError;
+use super::client::Refusal;
 use super::cluster::ClusterUuid;
 use crate::codec;
 
@@ -17,6 +18,8 @@ const WITH_ERA: u32 = 2;
 /// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
 /// and write batches.
 const WITH_CLUSTER_ID: u32 = 3;
+/// The version in which a refusal at the quota says what sets it. Its welcome is that of [`WITH_CLUSTER_ID`].
+const WITH_QUOTA_SOURCE: u32 = 4;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const NOTICE: [u8; 2] = [0, 2];
 
@@ -81,11 +84,22 @@ impl From<Option<ClusterUuid>> for NodeCluster {
 
 impl ClientHello {
     /// The hello that this build sends.
-    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_CLUSTER_ID };
+    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_QUOTA_SOURCE };
 
     /// Whether the client understands cluster ids and notices.
     pub fn takes_cluster_id(&self) -> bool {
         self.protocol_max >= WITH_CLUSTER_ID
+    }
+
+    /// Replaces a refusal that the client cannot read by one that it can.
+    pub fn adapt(&self, refusal: &mut Refusal) {
+        let Refusal::AtQuota { used, quota, .. } = *refusal else { return };
+        if !self.takes_cluster_id() {
+            // Of the refusals that such a client knows, only this one is final and keeps a write in doubt if it was.
+            *refusal = Refusal::NoSpace;
+        } else if self.protocol_max < WITH_QUOTA_SOURCE {
+            *refusal = Refusal::QuotaExceeded { used, quota };
+        }
     }
 
     /// Encodes the message.

@@ -1,7 +1,8 @@
 //! The options for memory and for the log's bound.
 
 use raftmap::blocking::Map;
-use raftmap::errors::StartError;
+use raftmap::cluster::QuotaSource;
+use raftmap::errors::{MemberError, StartError};
 use raftmap::{Error, OpenOptions};
 use support::DEADLINE;
 
@@ -12,6 +13,56 @@ fn the_quota_follows_the_memory_option() {
         Map::open_with(dir.path(), OpenOptions::new().memory(64 << 20)).unwrap().with_deadline(DEADLINE);
     let refused = (0..64).find_map(|number| map.put(format!("key/{number}"), vec![0; 1 << 20]).err());
     assert!(matches!(refused, Some(Error::QuotaExceeded { .. })), "{refused:?}");
+    assert!(refused.unwrap().to_string().contains("set by the memory that the map may use (64 MiB)"));
+    assert!(matches!(map.quota().unwrap().set_by, Some(QuotaSource::Process { .. })));
+}
+
+#[test]
+fn a_size_that_cannot_be_meant_is_refused() {
+    let dir = tempfile::tempdir().unwrap();
+    for bytes in [0, 4_096] {
+        let refused = Map::open_with(dir.path(), OpenOptions::new().memory(bytes));
+        assert!(matches!(refused, Err(StartError::Options(_))), "{refused:?}");
+    }
+    let map = Map::open_with(dir.path(), OpenOptions::new().memory(1 << 20)).unwrap().with_deadline(DEADLINE);
+    for bytes in [0, 2, 64] {
+        assert!(matches!(map.set_quota(Some(bytes)), Err(MemberError::Refused(_))), "{bytes}");
+    }
+    map.set_quota(Some(65)).unwrap();
+    map.put("a", "").unwrap();
+}
+
+#[test]
+fn locks_semaphores_elections_and_claims_work_beyond_the_quota() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open(dir.path()).unwrap().with_deadline(DEADLINE);
+    map.put("full", vec![0; 500_000]).unwrap();
+    map.set_quota(Some(1)).unwrap();
+    let (lease, within) = (map.lease(DEADLINE).unwrap(), map.within("app/").lease(DEADLINE).unwrap());
+    let _held = [
+        lease.lock("lock").unwrap(),
+        within.try_lock("tried").unwrap().unwrap(),
+        lease.permit("semaphore", 2).unwrap(),
+        lease.campaign("election", "me").unwrap(),
+        within.claim("claim", "me").unwrap().unwrap(),
+    ];
+    assert!(lease.try_lock("lock").unwrap().is_none());
+    assert!(matches!(map.put_for("cached", "", DEADLINE), Err(Error::QuotaExceeded { .. })));
+}
+
+/// A library cannot keep the allocator from reserving address space for each thread.
+#[cfg(target_os = "linux")]
+#[test]
+fn a_map_reaches_its_quota_under_a_limit_on_address_space() {
+    use rustix::process::{Resource, Rlimit, setrlimit};
+    crate::child::isolated(|dir| {
+        setrlimit(Resource::As, Rlimit { current: Some(600 << 20), maximum: None }).unwrap();
+        let map = Map::open(dir).unwrap().with_deadline(DEADLINE);
+        let refused = (0..).find_map(|number: u32| map.put(number.to_be_bytes(), vec![0; 100_000]).err());
+        assert!(matches!(refused, Some(Error::QuotaExceeded { .. })), "{refused:?}");
+        assert!(map.quota().unwrap().used < 32 << 20, "it counts on space that the threads reserve");
+        map.close().unwrap();
+    });
 }
 
 #[test]

@@ -5,6 +5,8 @@ use tokio::task::JoinSet;
 
 use support::{Cluster, Ended, SHORT_WAITS, TIMEOUT, eventually, raftmap};
 
+use crate::process::after;
+
 const MEMORY: u64 = 300 << 20;
 
 /// The most memory that a member has held so far.
@@ -57,12 +59,55 @@ async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
 
     let refused = map.put("more", vec![0; 1_000_000]).await;
     assert!(matches!(refused, Err(Error::QuotaExceeded { .. })), "{refused:?}");
+    assert!(refused.unwrap_err().to_string().contains("set by the memory of node 1 (300 MiB)"));
+    for command in ["quota", "status"] {
+        assert!(operate(&[command]).code(0).text().contains("set by the memory of node 1"), "{command}");
+    }
     assert_eq!(map.delete_all(Keys::prefix("fill/")).await.unwrap(), written);
     map.put("more", vec![0; 1_000_000]).await.unwrap();
 
     assert!(cluster.call(&["quota", "1KiB"]).code(4).stderr.contains("operator"));
-    operate(&["quota", "1KiB"]).code(0);
+    assert!(operate(&["quota", "2"]).code(2).stderr.contains("2GiB"));
+    assert!(operate(&["quota", "1KiB"]).code(0).stderr.contains("leaves no room"));
     assert!(cluster.call(&["put", "a", "b"]).code(4).stderr.contains("raftmap quota"));
     assert_eq!(operate(&["quota", "auto", "--json"]).code(0).json()["set_bytes"], serde_json::Value::Null);
     cluster.call(&["put", "a", "b"]).code(0);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_reaches_its_quota_and_restarts_under_a_limit_on_address_space() {
+    let mut cluster = Cluster::prepare(1, &[]);
+    let start = |cluster: &mut Cluster| {
+        let mut serve = after("ulimit -v 524288", &cluster.serve(1));
+        cluster.spawn_command(1, serve.stdin(std::process::Stdio::piped()));
+    };
+    start(&mut cluster);
+    let (map, mut written) = (cluster.clerk(), 0_u64);
+    let refused = loop {
+        match map.put(written.to_be_bytes(), vec![7; 100_000]).await {
+            Ok(_) => written += 1,
+            Err(error) => break error,
+        }
+    };
+    assert!(matches!(refused, Error::QuotaExceeded { quota, .. } if quota > 50 << 20), "{refused:?}");
+    cluster.kill(1);
+    start(&mut cluster);
+    assert_eq!(map.len().await.unwrap(), written);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn removing_the_member_that_keeps_the_way_back_open_says_so() {
+    let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
+    cluster.spawn_with(3, &["--max-protocol", "2"]);
+    cluster.spawn_each(&[1, 2]);
+    cluster.wait_whole(3).await;
+    assert!(
+        cluster
+            .operate(&["quota", "64MiB"])
+            .code(1)
+            .stderr
+            .contains("node 3 keeps it open with --max-protocol 2")
+    );
+    assert!(cluster.operate(&["member", "remove", "3"]).code(0).stderr.contains("downgraded"));
+    cluster.wait_logged("ends the way back").await;
 }

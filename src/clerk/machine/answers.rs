@@ -165,6 +165,7 @@ impl Machine {
             }
             Refusal::NoSpace
             | Refusal::QuotaExceeded { .. }
+            | Refusal::AtQuota { .. }
             | Refusal::TooLarge { .. }
             | Refusal::BadRequest { .. }
             | Refusal::AdminRequest(_)

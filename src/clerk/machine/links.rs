@@ -33,6 +33,7 @@ impl Machine {
             Refusal::Busy
             | Refusal::NoSpace
             | Refusal::QuotaExceeded { .. }
+            | Refusal::AtQuota { .. }
             | Refusal::TooLarge { .. }
             | Refusal::SessionExpired
             | Refusal::SessionTableFull

@@ -33,6 +33,17 @@ pub(crate) fn parse_positive(text: &str) -> Result<Duration, String> {
     }
 }
 
+/// As [`parse_positive`], for a setting that is usually in milliseconds: `500m` is a slip there.
+pub(crate) fn parse_short(text: &str) -> Result<Duration, String> {
+    let duration = parse_positive(text)?;
+    match text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<u64>().ok()) {
+        Some(minutes @ 10..) => {
+            Err(format!("`{text}` is {minutes} minutes: write {minutes}ms, or {minutes}min if that is meant"))
+        }
+        Some(_) | None => Ok(duration),
+    }
+}
+
 const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]

@@ -15,6 +15,22 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
     }
 }
 
+/// As [`parse`], for a setting in which fewer than `BYTES` bytes are seldom meant: such a size needs a unit, if only `B`.
+pub(crate) fn parse_with_unit_below<const BYTES: u64>(text: &str) -> Result<u64, String> {
+    let (bytes, number) = (parse(text)?, text.trim());
+    if bytes == 0 {
+        return Err(format!(
+            "`{text}` is no bytes at all: write a size such as 64MiB, or leave it out for the default"
+        ));
+    }
+    if bytes < BYTES && !number.ends_with(char::is_alphabetic) {
+        return Err(format!(
+            "`{text}` has no unit, and is very little as bytes: write {number}KiB, {number}MiB or {number}GiB"
+        ));
+    }
+    Ok(bytes)
+}
+
 /// As [`parse`], with `never` for no bound.
 pub(crate) fn parse_or_never(text: &str) -> Result<Bound, String> {
     if text == "never" { Ok(Bound(None)) } else { parse(text).map(|bytes| Bound(Some(bytes))) }
@@ -85,6 +101,16 @@ mod tests {
         refuse("64M", "write 64MiB");
         refuse("17179869184GiB", "18446744073709551615");
         refuse("18446744073709551616", "18446744073709551615");
+    }
+
+    #[test]
+    fn a_small_size_needs_a_unit_where_bytes_are_seldom_meant() {
+        for text in ["2", "4096", " 4096 ", "1.5", "0", "0GiB", "0.1B"] {
+            assert!(parse_with_unit_below::<65_536>(text).is_err(), "{text}");
+        }
+        for (text, bytes) in [("65536", 65_536), ("4096B", 4_096), ("4kib", 4_096), ("2 kb", 2_000)] {
+            assert_eq!(parse_with_unit_below::<65_536>(text), Ok(bytes));
+        }
     }
 
     #[test]

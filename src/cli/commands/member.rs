@@ -84,7 +84,14 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             let clerk = cluster.connect()?;
             let remove = async {
                 let was_member = clerk.members().await?.get(id).is_some();
+                let is_holder = gauge(&clerk, "raft_version_held_by_now").await == Some(id);
                 let members = clerk.remove_member(id).await.map_err(refused)?;
+                if is_holder {
+                    output::note(&format!(
+                        "raftmap: node {id} was the last member with an earlier release or --max-protocol: the cluster version \
+                         rises, and no member can then be downgraded to that release"
+                    ));
+                }
                 Ok::<_, Failure>((
                     if was_member { "is out".into() } else { no_member(id, &members) },
                     members,
@@ -110,6 +117,11 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         }
     }
     Ok(Exit::Done)
+}
+
+/// A gauge of the server that has answered last, if it reports that one at once.
+pub(super) async fn gauge(clerk: &Clerk, name: &str) -> Option<u64> {
+    clerk.with_deadline(Duration::from_secs(2)).server_metrics().await.ok()?.counters.get(name).copied()
 }
 
 /// At cluster version 1, the cluster keeps no list of removed ids.

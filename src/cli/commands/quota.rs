@@ -1,17 +1,18 @@
 //! `raftmap quota`: how large the map is, and how large it may become.
 
-use raftmap::Quota;
+use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
 use super::calls::Cluster;
-use super::member::refused;
+use super::member::{gauge, refused};
 use crate::cli::args::size::{self, Bound};
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, Style};
 
 const HELP: &str = "\
-At the quota, writes that would grow the map are refused; reads, deletes, expiry and all other writes continue. By default the \
-quota is derived from the smallest memory limit among the voters. Setting it requires a member's or an operator's certificate.
+At the quota, writes that would grow the map are refused; reads, locks, backups, expiry and all other writes continue. By default \
+the quota is derived from the smallest memory limit among the voters. Setting it requires a member's or an operator's certificate, \
+and ends the way back to release 0.2.0, so it is refused while a member runs with --max-protocol 2.
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
 
@@ -23,7 +24,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// The new quota; `auto` derives it from the voters' memory
+    /// The new quota; `auto` derives it from the voters' memory, and 1 freezes the map's size
     #[arg(value_name = "SIZE", value_parser = parse)]
     set: Option<Bound>,
     #[command(flatten)]
@@ -33,10 +34,8 @@ pub(crate) struct Args {
 fn parse(text: &str) -> Result<Bound, String> {
     match text {
         "auto" => Ok(Bound(None)),
-        _ => match size::parse(text)? {
-            0 => Err("a quota of 0 would refuse every new key: write a size, or `auto`".into()),
-            bytes => Ok(Bound(Some(bytes))),
-        },
+        "1" => Ok(Bound(Some(1))),
+        _ => size::parse_with_unit_below::<{ 64 << 10 }>(text).map(|bytes| Bound(Some(bytes))),
     }
 }
 
@@ -46,12 +45,27 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
     if let Some(Bound(bytes)) = set {
         clerk.set_quota(bytes).await.map_err(refused)?;
     }
-    let Quota { used, limit, set, automatic, .. } = clerk.quota().await?;
-    let source = if set.is_some() { "set by an operator" } else { "by the voters' memory" };
+    let has_set = matches!(set, Some(Bound(Some(_))));
+    let Quota { used, limit, set, automatic, set_by, .. } = clerk.quota().await?;
     style.print(
-        || format!("{}{}", usage(used, limit), limit.map(|_| format!(", {source}")).unwrap_or_default()),
-        || json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic }),
+        || usage(used, limit, set_by),
+        || {
+            let set_by = set_by.map(|source| source.to_string());
+            json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic, "set_by": set_by })
+        },
     )?;
+    if let Some(bytes) = set.filter(|bytes| has_set && (*bytes <= used || *bytes == 1)) {
+        output::note(&format!(
+            "raftmap: a quota of {} leaves no room, so writes that grow the map are refused from now on; \
+             `raftmap quota auto` returns to the default",
+            size::show(bytes)
+        ));
+    }
+    if has_set && gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version < 3) {
+        output::note(
+            "raftmap: the cluster has a quota, so no member can be downgraded to release 0.2.0 any more",
+        );
+    }
     if let Some(automatic) = automatic.filter(|automatic| set > Some(*automatic)) {
         let fits = size::show(automatic);
         output::note(&format!(
@@ -62,8 +76,9 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
 }
 
 /// Formats the map's size against its quota.
-pub(in crate::cli) fn usage(used: u64, quota: Option<u64>) -> String {
+pub(in crate::cli) fn usage(used: u64, quota: Option<u64>, set_by: Option<QuotaSource>) -> String {
     let Some(quota) = quota else { return format!("the map uses {}, and has no quota", size::show(used)) };
     let percent = u128::from(used) * 100 / u128::from(quota.max(1));
-    format!("the map uses {} of a quota of {} ({percent} %)", size::show(used), size::show(quota))
+    let source = set_by.map(|source| format!(", set by {source}")).unwrap_or_default();
+    format!("the map uses {} of a quota of {} ({percent} %){source}", size::show(used), size::show(quota))
 }

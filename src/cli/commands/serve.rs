@@ -28,6 +28,8 @@ const READY_WAIT: Duration = Duration::from_secs(10);
 const READY_PAUSE: Duration = Duration::from_secs(1);
 /// Polling interval for renewed certificate files.
 const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
+/// The shortest `--session-ttl`.
+const SESSION_TTL_MIN: Duration = Duration::from_millis(100);
 
 const HELP: &str = "\
 Exit codes: 0 stopped by SIGTERM or SIGINT (within 2 s; pending requests are answered unless the disk takes longer), 2 invalid \
@@ -109,29 +111,29 @@ pub(crate) struct Args {
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// The leader's heartbeat interval [default: 50ms]
-    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_short)]
     heartbeat: Option<Duration>,
     /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_short)]
     election_min: Option<Duration>,
     /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_short)]
     election_max: Option<Duration>,
     /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
-    #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size)]
+    #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
     limit_key: Option<u32>,
     /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
-    #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size)]
+    #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size::<64>)]
     limit_value: Option<u32>,
     /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
-    #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = duration::parse_positive)]
+    #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
     session_ttl: Option<Duration>,
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
-    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse)]
+    #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 1 << 20 }>)]
     disk_quota: Option<u64>,
-    /// Memory that this node may use on a shared machine; the map's quota is derived from it. Default: the smallest of RAM, the
-    /// cgroup limit and ulimit
-    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse)]
+    /// Memory that this node may use on a shared machine; the map's quota is derived from it. At least 16MiB. Default: the
+    /// smallest of RAM, the cgroup limit and ulimit
+    #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 16 << 20 }>)]
     memory: Option<u64>,
     /// Serve /livez, /readyz, /metrics, /status and a status page on this TCP address: read only, no keys or values, and
     /// without authentication
@@ -203,9 +205,41 @@ fn raise_file_limit() {
     }
 }
 
-fn parse_u32_size(text: &str) -> Result<u32, String> {
-    let bytes = size::parse(text)?;
+fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<u32, String> {
+    let bytes = size::parse_with_unit_below::<UNIT_BELOW>(text)?;
     u32::try_from(bytes).map_err(|_| format!("`{text}` is {bytes} bytes, more than {}", u32::MAX))
+}
+
+fn parse_session_ttl(text: &str) -> Result<Duration, String> {
+    match duration::parse_positive(text)? {
+        ttl if ttl < SESSION_TTL_MIN => Err(format!(
+            "`{text}` ends a session before its first write: at least {SESSION_TTL_MIN:?} is needed"
+        )),
+        ttl => Ok(ttl),
+    }
+}
+
+/// Warns of sizes that are valid as bytes, and are more often meant in a larger unit.
+fn warn_of_small_sizes(config: &NodeConfig) {
+    let sizes = [
+        (
+            "--max-raft-state",
+            config.max_raft_state,
+            64 << 10,
+            "the whole map is written to disk every few writes",
+        ),
+        (
+            "--limit-value",
+            Some(config.limits.value_bytes.into()),
+            1_025,
+            "a cluster keeps that limit for good",
+        ),
+    ];
+    for (flag, bytes, usual_from, consequence) in sizes {
+        if let Some(bytes) = bytes.filter(|bytes| *bytes < usual_from) {
+            tracing::warn!("{flag} is only {bytes} bytes, and {consequence}: is its unit missing?");
+        }
+    }
 }
 
 impl Args {
@@ -282,6 +316,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
     raise_file_limit();
     let (config, redis, http) = (args.config()?, args.redis()?, args.http);
     let options = args.options(config.clone())?;
+    warn_of_small_sizes(&config);
     let (id, listen, first_words) =
         (config.id, config.listen, alone.then(|| standalone::first_words(&config)));
     // Before anything is opened, so that an early signal is not missed.
@@ -530,6 +565,14 @@ mod tests {
             ("--peers 1=127.0.0.1:7001,1=127.0.0.1:7002", "node 1 is listed twice"),
             ("--limit-value 5GiB", "5368709120 bytes, more than 4294967295"),
             ("--limit-value 1025KiB", "value_bytes"),
+            ("--limit-value 1", "write 1KiB, 1MiB"),
+            ("--limit-key 4", "write 4KiB"),
+            ("--memory 4096", "4096MiB"),
+            ("--memory 0", "no bytes at all"),
+            ("--memory 4MiB", "below the minimum of 16 MiB"),
+            ("--disk-quota 2048", "2048MiB"),
+            ("--election-max 500m", "write 500ms"),
+            ("--session-ttl 1ms", "at least 100ms"),
         ] {
             let message = config(more).expect_err(more);
             assert!(message.contains(words), "{more}: {message}");

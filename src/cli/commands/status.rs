@@ -238,7 +238,9 @@ fn table(rows: &[Row]) -> String {
         }
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
-    lines.extend(usage(rows).map(|(used, quota)| quota::usage(used, quota)));
+    lines.extend(
+        usage(rows).map(|(used, quota)| quota::usage(used, quota, raftmap::status::quota_source(rows))),
+    );
     lines.extend(cluster_lines(rows));
     lines
         .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));

@@ -99,7 +99,8 @@ function judge(report, needsAttention) {
     return ["bad", "Writes fail: the leader's disk is full", "Reads continue. Free some space, and writes resume."];
   }
   if (quotaShare(report) >= QUOTA_FULL) {
-    return ["bad", "The map is at its quota", "Writes that would exceed it are refused. Delete keys, or raise the quota."];
+    const source = report.quota_set_by ? ` It is set by ${report.quota_set_by}.` : "";
+    return ["bad", "The map is at its quota", `Writes that would exceed it are refused. Delete keys, or raise the quota.${source}`];
   }
   if (!isNumber(tolerates)) {
     return ["warn", "Fault tolerance is unknown", "There is a leader, but it did not report how many voters may fail."];

@@ -37,7 +37,7 @@ fn counter(refusal: &Refusal) -> &'static str {
         Refusal::NotLeader { .. } => "node_refused_not_leader",
         Refusal::Busy => "node_refused_busy",
         Refusal::NoSpace => "node_refused_no_space",
-        Refusal::QuotaExceeded { .. } => "node_refused_quota",
+        Refusal::QuotaExceeded { .. } | Refusal::AtQuota { .. } => "node_refused_quota",
         Refusal::NotAllowed | Refusal::PermissionDenied { .. } => "node_refused_not_allowed",
         Refusal::TooLarge { .. } | Refusal::BadRequest { .. } => "node_refused_invalid",
         Refusal::SessionExpired | Refusal::SessionTableFull => "node_refused_session",

@@ -57,7 +57,7 @@ impl ClientService for Service {
             told: Mutex::new(cluster),
             has_told_id: AtomicBool::new(cluster.id().is_some()),
         });
-        let replies = Arc::new(Remote { replies, notices, takes_packs: AtomicBool::new(false) });
+        let replies = Arc::new(Remote { replies, hello, notices, takes_packs: AtomicBool::new(false) });
         let connection = Connection {
             client: self.shared.clients.add(replies.clone()),
             owner: owner(&client.name),
@@ -74,6 +74,7 @@ impl ClientService for Service {
 
 struct Remote {
     replies: ReplySender,
+    hello: ClientHello,
     /// `None` for a client of version 0.2.0 or earlier.
     notices: Option<Notices>,
     /// The client has sent a pack.
@@ -116,11 +117,11 @@ impl ReplyTo for Remote {
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
         let (takes_packs, mut packed) = (self.takes_packs.load(Ordering::Relaxed), Vec::with_capacity(512));
         for mut response in responses {
-            match (&self.notices, &response.body) {
-                (Some(notices), _) => notices.send_before(&response, &self.replies),
-                // Of the refusals that an old client knows, only this one is final and keeps a write in doubt if it was.
-                (None, Err(Refusal::QuotaExceeded { .. })) => response.body = Err(Refusal::NoSpace),
-                (None, _) => {}
+            if let Some(notices) = &self.notices {
+                notices.send_before(&response, &self.replies);
+            }
+            if let Err(refusal) = &mut response.body {
+                self.hello.adapt(refusal);
             }
             let is_packed = takes_packs && response.suits_a_pack() && pack::encode(&response, &mut packed);
             if !is_packed || self.replies.try_send_packed(pack::START, &packed).is_err() {

@@ -10,7 +10,6 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::Cause;
-use super::peers::Peer;
 use crate::node::host::Host;
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::{GONE, Role};
@@ -339,14 +338,7 @@ impl Membership {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
         }
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
-            let is_older = |id: &NodeId| {
-                *id != self.admission.incarnation().id
-                    && !self.admission.peers.get(*id).is_some_and(Peer::knows_quota)
-            };
-            let ids: Vec<NodeId> = raft.configuration().named().map(|(id, _)| *id).filter(is_older).collect();
-            if !ids.is_empty() {
-                return Err(AdminError::Older { ids });
-            }
+            self.check_first_quota(raft)?;
         }
         if let AdminRequest::Join(joiner) = admin_request {
             let advertised = self

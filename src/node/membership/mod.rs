@@ -11,6 +11,7 @@ mod admission;
 mod bootstrap;
 mod commit_mark;
 mod connections;
+mod downgrade;
 mod fencing;
 pub mod files;
 pub mod id_entry;
@@ -41,6 +42,7 @@ use self::peers::{Peer, Peers};
 pub use self::repair::{Whereabouts, check_repair};
 use super::host::Host;
 use super::stop::StopReason;
+use crate::config::MEMBER_MEMORY_MIN;
 use crate::kv::StateMachine;
 use crate::raft::entry::Bootstrap;
 use crate::raft::membership::configuration::{Address, ClusterUuid};
@@ -132,6 +134,8 @@ pub struct Membership {
     proposed_id: Option<ClusterUuid>,
     has_writes: bool,
     has_advised_join: bool,
+    /// The [`sole_holder`](Self::sole_holder) at the latest tick.
+    holder: Option<NodeId>,
     join: Join,
     addresses: AddressBook,
     marks: CommitMarks,
@@ -174,6 +178,7 @@ impl Membership {
             proposed_id: (admission.speaks_extension() && id_entry::is_pristine(map)).then_some(drawn_id),
             has_writes: has_writes || id_entry::has_writes(map),
             has_advised_join: false,
+            holder: None,
             join: Join::new(wanted_role, is_empty && joins),
             addresses: AddressBook::new(listen),
             marks: CommitMarks::new(commit_mark),
@@ -250,14 +255,17 @@ impl Membership {
         self.proposed_id.filter(|_| self.cluster_id().is_none())
     }
 
-    /// The smallest memory of a voter, as each has last told it: one that is down must fit when it returns.
-    pub fn smallest_memory(&self) -> Option<u64> {
+    /// The smallest memory of a voter, as each has last told it, and that voter. One that is down must fit when it returns.
+    pub fn smallest_memory(&self) -> Option<(u64, NodeId)> {
         let admission = &self.admission;
+        // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
+        let least =
+            if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
         let of = |voter: Incarnation| match voter.id == admission.own.hello.node {
             true => admission.memory,
-            false => admission.peers.get(voter.id)?.memory(),
+            false => admission.peers.get(voter.id)?.memory().filter(|memory| *memory >= least),
         };
-        admission.log.newest.voters().filter_map(of).min()
+        admission.log.newest.voters().filter_map(|voter| Some((of(voter)?, voter.id))).min()
     }
 
     fn set_memory(&mut self, memory: Option<u64>, host: &mut impl Host) {
@@ -299,6 +307,7 @@ impl Membership {
                 );
             }
         }
+        self.watch_holder(raft);
         self.bootstrap_or_join(raft, host);
         self.look_at_raft(raft, host);
         self.tend_addresses(host);

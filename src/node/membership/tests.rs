@@ -75,7 +75,7 @@ pub(in crate::node) struct Plan {
     address: Address,
     /// `None`: it probes nothing.
     listen: Option<SocketAddr>,
-    max_protocol: Version,
+    pub(in crate::node) max_protocol: Version,
     peers: BTreeMap<NodeId, Address>,
     joins: bool,
     /// Stands for the hash of its bootstrap entry.

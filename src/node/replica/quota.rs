@@ -3,15 +3,18 @@
 //! The leader decides before it proposes, so applying an entry works alike in every version. A quota set by an operator is stored
 //! in the configuration. Otherwise it is derived from the smallest memory that a voter has reported in its latest handshake,
 //! which `PEERS` keeps across restarts.
+//!
+//! A write that does not grow the map on balance is never refused, and a few others may use the [headroom](super::headroom).
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 
 use raftmap_storage::types::Index;
 
 use super::Replica;
-use crate::kv::{Growth, Request};
+use super::headroom::{Headroom, Share};
+use crate::kv::{Conditions, Request};
 use crate::wire::client::Refusal;
-use crate::wire::quota::Quota;
+use crate::wire::quota::{Quota, QuotaSource};
 
 /// Memory reserved for the process itself, its queues and its log: this much, or half of the memory if that is less.
 const RESERVED_BYTES: u64 = 512 << 20;
@@ -30,20 +33,45 @@ pub fn automatic_quota(memory: u64) -> u64 {
 pub(super) struct Accounting {
     /// The default quota, used if none is set.
     automatic: Option<u64>,
+    /// The memory from which `automatic` follows.
+    smallest: Option<QuotaSource>,
     /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so that quota is doubled.
     was_found_larger: bool,
     /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
     reservations: VecDeque<(Index, u64)>,
     /// The sum of the bytes in `reservations`.
     reserved: u64,
+    /// The entries of `reservations` that fit only by an exemption.
+    exemptions: VecDeque<(Index, Exemption)>,
+    /// The keys that the entries of `exemptions` free. No key is in two of them.
+    freed: BTreeSet<Vec<u8>>,
+    /// The bytes of headroom that the entries of `exemptions` take.
+    in_headroom: u64,
+    headroom: Headroom,
+    /// The quota at the latest tick.
+    limit: Option<u64>,
     has_warned: bool,
+}
+
+/// Why a write that adds more than the quota has left is proposed nevertheless.
+#[derive(Debug)]
+pub(super) struct Exemption {
+    /// It frees these keys. Until it is applied no other write may change them, which would count on the same bytes.
+    freed: Vec<Vec<u8>>,
+    /// It takes this many bytes of the headroom.
+    in_headroom: u64,
 }
 
 impl Accounting {
     /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
-    pub(super) fn reserve(&mut self, index: Index, bytes: u64) {
+    pub(super) fn reserve(&mut self, index: Index, bytes: u64, exemption: Option<Exemption>) {
         self.reservations.push_back((index, bytes));
         self.reserved += bytes;
+        if let Some(exemption) = exemption {
+            self.freed.extend(exemption.freed.iter().cloned());
+            self.in_headroom += exemption.in_headroom;
+            self.exemptions.push_back((index, exemption));
+        }
     }
 
     /// Frees the quota reserved for the entries up to `index`, which are applied or never will be.
@@ -52,6 +80,11 @@ impl Accounting {
             self.reservations.pop_front();
             self.reserved -= bytes;
         }
+        while let Some((_, exemption)) = self.exemptions.front().filter(|(at, _)| *at <= index) {
+            exemption.freed.iter().for_each(|key| _ = self.freed.remove(key));
+            self.in_headroom -= exemption.in_headroom;
+            self.exemptions.pop_front();
+        }
     }
 }
 
@@ -59,13 +92,18 @@ impl Replica {
     /// The quota and its use, as this node sees them.
     pub fn quota(&self) -> Quota {
         let (set, automatic) = (self.raft.configuration().quota, self.accounting.automatic);
-        Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic }
+        let set_by = set.map(|_| QuotaSource::Setting).or(self.accounting.smallest);
+        Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic, set_by }
     }
 
     /// Updates the automatic quota from the voters' memory, and warns once when the map has passed 80 % of its quota.
     pub(super) fn tend_quota(&mut self) {
-        let (used, automatic) =
-            (self.map.footprint(), self.membership.smallest_memory().map(automatic_quota));
+        let (used, smallest) = (self.map.footprint(), self.membership.smallest_memory());
+        let automatic = smallest.map(|(memory, _)| automatic_quota(memory));
+        self.accounting.smallest = smallest.map(|(memory, node)| match self.private_time {
+            Some(_) => QuotaSource::Process { memory },
+            None => QuotaSource::Member { id: node.0, memory },
+        });
         let (accounting, is_set) = (&mut self.accounting, self.raft.configuration().quota.is_some());
         if let Some(quota) =
             automatic.filter(|quota| !is_set && !accounting.was_found_larger && used > quota + quota / 8)
@@ -82,11 +120,15 @@ impl Replica {
         accounting.automatic =
             automatic.map(|quota| if accounting.was_found_larger { 2 * quota } else { quota });
 
-        let Some(quota) = self.quota().limit else { return };
+        let Quota { limit: Some(quota), set_by: Some(set_by), .. } = self.quota() else { return };
+        if self.accounting.limit.replace(quota).is_some_and(|before| quota < before) {
+            self.accounting.headroom.restart_at(used);
+        }
         if used > quota / 5 * 4 && !std::mem::replace(&mut self.accounting.has_warned, true) {
             tracing::warn!(
                 used,
                 quota,
+                %set_by,
                 "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add memory, or \
                  see `Clerk::set_quota`"
             );
@@ -95,30 +137,56 @@ impl Replica {
     }
 
     /// Whether this leader may propose a request that adds at most `bound` bytes. The request is needed only near the quota.
-    pub(super) fn check_quota(&self, bound: u64, request: impl FnOnce() -> Request) -> Result<(), Refusal> {
-        let Quota { used, limit: Some(quota), .. } = self.quota() else { return Ok(()) };
+    #[inline]
+    pub(super) fn check_quota(
+        &mut self,
+        bound: u64,
+        request: impl FnOnce() -> Request,
+    ) -> Result<Option<Exemption>, Refusal> {
+        let Some(quota) = self.raft.configuration().quota.or(self.accounting.automatic) else {
+            return Ok(None);
+        };
         // Of an earlier leader's entries only the size is known, until they are applied.
         let has_caught_up = self.map.applied().term == self.soft.term;
         let inherited =
             if has_caught_up { 0 } else { self.raft.status().raft_state_bytes * GROWTH_PER_LOG_BYTE };
-        let expected = used + self.accounting.reserved + inherited;
-        if bound == 0 || expected + bound <= quota {
-            return Ok(());
+        if bound == 0 || self.map.footprint() + self.accounting.reserved + inherited + bound <= quota {
+            return Ok(None);
         }
-        if !has_caught_up {
-            return Err(Refusal::Busy);
+        if has_caught_up { self.check_near_quota(quota, &request()) } else { Err(Refusal::Busy) }
+    }
+
+    #[cold]
+    fn check_near_quota(&mut self, quota: u64, request: &Request) -> Result<Option<Exemption>, Refusal> {
+        let (used, growth, accounting) =
+            (self.map.footprint(), self.map.growth(request), &mut self.accounting);
+        let expected = used + accounting.reserved;
+        if growth.conditions == Conditions::Outdated || expected + growth.gross <= quota {
+            return Ok(None);
         }
-        // Two transactions that free the same pair both seem to add nothing. The margin bounds the resulting overshoot.
-        let Growth { net, gross } = self.map.growth(&request());
-        let growth = if expected + gross <= quota.saturating_add(quota / 8) { net } else { gross };
-        if growth == 0 || expected + growth <= quota {
-            Ok(())
-        } else if net == 0 && used + gross <= quota.saturating_add(quota / 8) || used + growth <= quota {
+        let wait = || {
             sometimes!("a write near the quota waited for those before it");
             Err(Refusal::Busy)
-        } else {
-            sometimes!("a write was refused for the quota");
-            Err(Refusal::QuotaExceeded { used, quota })
+        };
+        if growth.changed.iter().any(|key| accounting.freed.contains(key)) {
+            return wait();
         }
+        if growth.gross == 0 {
+            return Ok(None);
+        }
+        if growth.net == 0 || expected + growth.net <= quota {
+            return Ok(Some(Exemption { freed: growth.freed, in_headroom: 0 }));
+        }
+        accounting.headroom.follow(used, expected, quota, accounting.automatic);
+        let share = Share::of(request, &growth);
+        let fits = |bytes| share.is_some_and(|share| accounting.headroom.fits(share, used, bytes));
+        if fits(accounting.in_headroom + growth.net) {
+            return Ok(Some(Exemption { freed: growth.freed, in_headroom: growth.net }));
+        }
+        if used + growth.net <= quota || fits(growth.net) {
+            return wait();
+        }
+        sometimes!("a write was refused for the quota");
+        Err(Refusal::AtQuota { used, quota, set_by: self.quota().set_by.unwrap_or(QuotaSource::Setting) })
     }
 }

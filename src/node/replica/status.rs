@@ -5,6 +5,7 @@ use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES;
 use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
 use crate::wire::members::NodeInfo;
+use crate::wire::quota::QuotaSource;
 
 /// What has happened since the start, for metrics only.
 #[derive(Debug, Default)]
@@ -117,6 +118,8 @@ impl Replica {
         let own = own
             .into_iter()
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
+            .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
+            .chain(self.membership.sole_holder(&self.raft).map(|id| ("raft_version_held_by_now", id.0)))
             .chain(self.stages.named());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }

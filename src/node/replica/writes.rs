@@ -109,7 +109,7 @@ impl Replica {
         }
         self.check_room()?;
         let growth = request.growth_bound();
-        self.check_quota(growth, || request.clone())?;
+        let exemption = self.check_quota(growth, || request.clone())?;
         let position = match &request {
             &kv::Request::Write { owner, write: Write { id, ref command } }
                 if command.check(self.map.limits()).is_ok() =>
@@ -125,7 +125,7 @@ impl Replica {
                 self.append_payload(payload)?
             }
         };
-        self.accounting.reserve(position.index, growth);
+        self.accounting.reserve(position.index, growth, exemption);
         self.waiting.write(position, write, (client, id), arrived);
         self.stages.proposed(arrived);
         Ok(())
@@ -143,12 +143,12 @@ impl Replica {
         change.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
         self.check_room()?;
         let growth = change.growth_bound();
-        self.check_quota(growth, || kv::Request::Write {
+        let exemption = self.check_quota(growth, || kv::Request::Write {
             owner,
             write: Write { id, command: change.into() },
         })?;
         let position = self.append_write(at, write, host)?;
-        self.accounting.reserve(position.index, growth);
+        self.accounting.reserve(position.index, growth, exemption);
         self.stages.proposed(arrived);
         Ok(position)
     }

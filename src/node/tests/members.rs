@@ -9,14 +9,15 @@ use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedR
 
 /// A node whose log is empty, and which may begin a cluster of three.
 pub(super) fn empty(id: u64, disk: u8) -> (Replica, Tray) {
-    empty_within(None, id, disk)
+    empty_within(None, Version::V2, id, disk)
 }
 
-fn empty_within(max_raft_state: Option<u64>, id: u64, disk: u8) -> (Replica, Tray) {
-    let (plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
+fn empty_within(max_raft_state: Option<u64>, max_protocol: Version, id: u64, disk: u8) -> (Replica, Tray) {
+    let (mut plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
+    plan.max_protocol = max_protocol;
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
-    let raft = Config { disk, max_protocol: Version::V2, addresses, ..raft_config(id, max_raft_state) };
+    let raft = Config { disk, max_protocol, addresses, ..raft_config(id, max_raft_state) };
     let raft = Raft::new(raft, Restored::default()).expect("valid");
     let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, max_raft_state));
     (replica, Tray { disk, ..Tray::default() })
@@ -71,7 +72,15 @@ pub(super) fn founded() -> World {
 
 /// With this bound on each node's log.
 pub(super) fn founded_within(max_raft_state: Option<u64>) -> World {
-    let nodes = (1..=3).map(|id| empty_within(max_raft_state, id, id as u8)).collect();
+    founded_with(max_raft_state, [Version::V2; 3])
+}
+
+/// With each node's newest protocol too.
+pub(super) fn founded_with(max_raft_state: Option<u64>, protocols: [Version; 3]) -> World {
+    let nodes = (1..=3)
+        .zip(protocols)
+        .map(|(id, protocol)| empty_within(max_raft_state, protocol, id, id as u8))
+        .collect();
     let mut world = World::still(nodes);
     world.run(100);
     assert!(world.nodes.iter().all(|(replica, _)| !replica.raft().has_begun()), "nobody has said hello");

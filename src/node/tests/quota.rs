@@ -1,12 +1,24 @@
 //! The quota: which writes a leader refuses, and which go on.
 
-use super::members::founded;
+use super::members::founded_with;
 use super::*;
-use crate::kv::{Transact, Transaction};
+use crate::kv::{Condition, Keys, Transact, Transaction};
 use crate::node::replica::automatic_quota;
-use crate::raft::membership::request::AdminRequest;
+use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::wire::quota::QuotaSource;
 
-/// A leader at level 2 with a session, and the numbers of its writes.
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// The refusal of a [`Writer::with_quota`] of 1,000 bytes.
+fn at_quota(used: u64) -> Result<Answer, Refusal> {
+    Err(Refusal::AtQuota { used, quota: 1_000, set_by: QuotaSource::Member { id: 1, memory: 6_000 } })
+}
+
+fn founded() -> World {
+    founded_with(None, [Version::V3; 3])
+}
+
+/// A leader with a session, and the numbers of its writes.
 struct Writer {
     world: World,
     leader: usize,
@@ -58,13 +70,37 @@ impl Writer {
         self.world.call(self.leader, ask)
     }
 
-    fn commit(&mut self, transaction: Transaction) -> Result<Answer, Refusal> {
+    fn committing(&mut self, transaction: Transaction) -> Ask {
         self.sequence += 1;
         let transact = Transact {
             id: RequestId { session: self.session, sequence: self.sequence, acked_below: 1 },
             transaction,
         };
-        self.world.call(self.leader, Ask::Transact(transact))
+        Ask::Transact(transact)
+    }
+
+    fn commit(&mut self, transaction: Transaction) -> Result<Answer, Refusal> {
+        let ask = self.committing(transaction);
+        self.world.call(self.leader, ask)
+    }
+
+    /// Ten keys `old/0` to `old/9` of 10 kB each, and then this quota.
+    fn overfull(quota: u64) -> Self {
+        let mut writer = Self::with_memory([1 << 30; 3]);
+        (0..10).for_each(|number| _ = writer.put(&format!("old/{number}"), 10_000).unwrap());
+        writer.set(Some(quota));
+        writer
+    }
+
+    /// How many of these transactions are taken before one is refused.
+    fn flood(&mut self, transaction: impl Fn(usize) -> Transaction) -> usize {
+        let is_refused =
+            |number: &usize| matches!(self.commit(transaction(*number)), Err(Refusal::AtQuota { .. }));
+        (0..200).find(is_refused).expect("the headroom has a bound")
+    }
+
+    fn used(&self) -> u64 {
+        self.world.nodes[self.leader].0.quota().used
     }
 
     fn set(&mut self, bytes: Option<u64>) {
@@ -87,7 +123,7 @@ fn at_the_quota_only_writes_that_grow_the_map_are_refused() {
     writer.commit(Transaction::new().put_for("t", "", minute)).unwrap();
     let fills = writer.putting("a", 1_000 - 227 - 65);
     writer.world.call(writer.leader, fills.clone()).unwrap();
-    let full = Err(Refusal::QuotaExceeded { used: 1_000, quota: 1_000 });
+    let full = at_quota(1_000);
     assert_eq!(writer.put("b", 0), full);
     assert_eq!(writer.put("a", 709), full);
     assert_eq!(writer.commit(Transaction::new().append("a", "x")), full);
@@ -97,7 +133,7 @@ fn at_the_quota_only_writes_that_grow_the_map_are_refused() {
         writer.world.call(writer.leader, swap)
     };
     assert_eq!(swap(0), full);
-    swap(7).expect("its condition is not met");
+    swap(2).expect("its condition is not met");
 
     writer.put("a", 708).expect("the same size");
     writer.commit(Transaction::new().touch("t", minute)).expect("a renewal");
@@ -114,10 +150,7 @@ fn writes_that_are_not_applied_yet_count() {
     writer.world.ask(writer.leader, first);
     assert_eq!(writer.world.call(writer.leader, second.clone()), Err(Refusal::Busy));
     writer.world.run(5);
-    assert_eq!(
-        writer.world.call(writer.leader, second),
-        Err(Refusal::QuotaExceeded { used: 565, quota: 1_000 })
-    );
+    assert_eq!(writer.world.call(writer.leader, second), at_quota(565));
 }
 
 #[test]
@@ -127,6 +160,8 @@ fn the_automatic_quota_follows_the_smallest_voter() {
         let memory = |least| [0, 1, 2].map(|at| if at == smallest { least } else { 60_000 });
         let mut writer = Writer::with_memory(memory(6_000));
         assert_eq!(writer.limit(), Some(1_000));
+        let set_by = QuotaSource::Member { id: smallest as u64 + 1, memory: 6_000 };
+        assert_eq!(writer.put("a", 1_000), Err(Refusal::AtQuota { used: 0, quota: 1_000, set_by }));
         writer.world.give_memory(memory(12_000));
         assert_eq!(writer.limit(), Some(2_000), "it has got more");
     }
@@ -139,7 +174,10 @@ fn a_quota_that_is_set_is_replicated_and_can_be_lifted() {
     assert!(writer.world.nodes.iter().all(|node| node.0.quota().limit == Some(5_000)));
     writer.put("a", 1_000).unwrap();
     writer.set(Some(100));
-    assert!(matches!(writer.put("b", 1), Err(Refusal::QuotaExceeded { quota: 100, .. })));
+    assert!(matches!(
+        writer.put("b", 1),
+        Err(Refusal::AtQuota { quota: 100, set_by: QuotaSource::Setting, .. })
+    ));
     writer.put("a", 1_000).expect("beyond the quota, and no growth");
     writer.set(None);
     assert_eq!(writer.limit(), Some(1_000));
@@ -152,8 +190,90 @@ fn a_map_that_is_found_far_beyond_the_automatic_quota_may_grow_to_twice_that() {
     writer.put("a", 1_400).unwrap();
     writer.world.give_memory([6_000; 3]);
     writer.put("b", 100).expect("it goes on");
-    assert!(matches!(writer.put("c", 500), Err(Refusal::QuotaExceeded { quota: 2_000, .. })));
+    assert!(matches!(writer.put("c", 500), Err(Refusal::AtQuota { quota: 2_000, .. })));
     writer.put("a", 0).unwrap();
     writer.world.run(2);
     assert_eq!(writer.limit(), Some(1_000));
+}
+
+/// Release 0.3.0 reports a `--memory` without its unit.
+#[test]
+fn a_memory_in_which_no_member_runs_sets_no_quota() {
+    let absurd = (founded().leader() + 1) % 3;
+    let writer = Writer::with_memory([0, 1, 2].map(|at| if at == absurd { 4_096 } else { 300 << 20 }));
+    assert_eq!(writer.limit(), Some(50 << 20));
+}
+
+#[test]
+fn far_beyond_the_quota_a_transaction_that_does_not_grow_the_map_on_balance_is_taken() {
+    let (mut writer, large) = (Writer::overfull(1), vec![0; 10_000]);
+    writer.commit(Transaction::new().put("cleaned", "0").delete("old/0")).expect("it records its progress");
+    writer.commit(Transaction::new().delete("old/1").put("new/1", &large)).expect("a rename");
+    writer.commit(Transaction::new().put("old/2", "").push("done/", "2")).expect("an item is moved");
+    let outdated =
+        Transaction::new().when(Condition::at("old/0", 2)).delete("old/0").put("new/0", [0; 50_000]);
+    writer.commit(outdated).expect("its client is to learn of the conflict");
+    writer.commit(Transaction::new().clear(Keys::prefix("old/")).put("summary", &large)).expect("a summary");
+    assert!(matches!(
+        writer.commit(Transaction::new().delete("cleaned").put("more", large)),
+        Err(Refusal::AtQuota { .. })
+    ));
+}
+
+#[test]
+fn two_writes_never_count_on_the_same_freed_bytes() {
+    let (mut writer, large) = (Writer::overfull(1), vec![0; 10_000]);
+    let (used, rename) = (writer.used(), |from, to| Transaction::new().delete(from).put(to, &large));
+    let first = writer.committing(rename("old/0", "new/0"));
+    let rivals = [writer.committing(rename("old/0", "new/1")), writer.putting("old/0", 10_000)];
+    let other = writer.committing(rename("old/2", "new/2"));
+    for ask in [first, rivals[0].clone(), rivals[1].clone(), other] {
+        writer.world.ask(writer.leader, ask);
+    }
+    writer.world.run(5);
+    assert_eq!(writer.used(), used);
+    assert!(
+        writer.commit(Transaction::new().delete("new/2").put("old/2", &large)).is_ok(),
+        "the other was renamed"
+    );
+    for rival in rivals {
+        assert!(matches!(writer.world.call(writer.leader, rival), Err(Refusal::AtQuota { .. })));
+    }
+}
+
+#[test]
+fn claims_elections_and_locks_each_have_room_beyond_the_quota_and_a_bound() {
+    // Far below the map's size, and just below it.
+    for quota in [1, 60_000, 100_000] {
+        let (mut writer, name) = (Writer::overfull(quota), format!("{}/", "n".repeat(200)));
+        let used = writer.used();
+        let put = |number| Transaction::new().put_for(format!("{name}{number}"), "id", MINUTE);
+        assert_eq!(writer.flood(put), 0, "a cache stops at the quota");
+        assert_eq!(writer.flood(|_| Transaction::new().push(&name, "")), 0, "and so does a queue");
+        writer.commit(Transaction::new().touch("old/0", MINUTE)).expect("a TTL shrinks the map later");
+        assert!(writer.flood(|number| put(number).when(Condition::absent(format!("{name}{number}")))) > 30);
+        assert!(writer.flood(|_| Transaction::new().push_for(&name, "me", MINUTE)) > 15);
+        assert!(writer.flood(|_| Transaction::new().push_for(&name, "", MINUTE)) > 15);
+        assert!(writer.used() <= used + (64 << 10), "{}", writer.used());
+    }
+}
+
+#[test]
+fn no_quota_is_set_while_a_member_keeps_the_way_back_to_0_2_open() {
+    for limited in 0..3 {
+        let mut world =
+            founded_with(None, [0, 1, 2].map(|at| if at == limited { Version::V2 } else { Version::V3 }));
+        let (leader, id) = (world.leader(), limited as u64 + 1);
+        let refused = world.call(leader, Ask::AdminRequest(AdminRequest::Quota(Some(1 << 20))));
+        let Err(Refusal::AdminRequest(AdminError::Refused(why))) = refused else { panic!("{refused:?}") };
+        assert!(why.contains(&format!("release 0.2.0, and node {id} keeps it open")), "{why}");
+        assert_eq!(world.call(leader, Ask::AdminRequest(AdminRequest::Quota(None))), Ok(Answer::Granted));
+
+        let Ok(Answer::Metrics(metrics)) = world.call(leader, Ask::Metrics) else { panic!("no metrics") };
+        assert_eq!(
+            metrics.counters.get("raft_version_held_by_now"),
+            Some(&id),
+            "`member remove` warns by this"
+        );
+    }
 }

@@ -57,6 +57,10 @@ fn one_size(text: &str) {
         assert_eq!(size::parse(&shown), Ok(bytes), "{text} is shown as {shown}");
     }
     assert_eq!(size::parse_or_never(text), Ok(size::Bound(Some(bytes))));
+    match size::parse_with_unit_below::<1_024>(text) {
+        Ok(same) => assert_eq!(same, bytes, "{text}"),
+        Err(_) => assert!(bytes < 1_024, "{text}"),
+    }
 }
 
 fn one_duration(text: &str) {
@@ -64,6 +68,7 @@ fn one_duration(text: &str) {
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
     assert_eq!(duration::parse(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
     assert_eq!(duration::parse_positive(text).is_ok(), !time.is_zero(), "{text}");
+    assert!(duration::parse_short(text).ok().is_none_or(|same| same == time), "{text}");
 }
 
 fn list_of_members(text: &str) {

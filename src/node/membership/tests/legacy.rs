@@ -191,7 +191,7 @@ fn two_that_take_turns_are_logged_once_each() {
 
 #[test]
 fn a_voter_that_is_down_counts_with_the_memory_that_it_told_before_a_restart() {
-    let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300) };
+    let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300 << 20) };
     let found = Found { last_starts: [(NodeId(3), down)].into(), ..Found::default() };
-    assert_eq!(Plan { found, ..old(1) }.start().membership.smallest_memory(), Some(300));
+    assert_eq!(Plan { found, ..old(1) }.start().membership.smallest_memory(), Some((300 << 20, NodeId(3))));
 }
