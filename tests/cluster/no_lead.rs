@@ -13,13 +13,12 @@ async fn a_transfer_without_a_target_passes_over_it() {
     nodes.wait_all_applied().await;
     let clerk = nodes.clerk();
     for _ in 0..4 {
-        let all_answer = async || clerk.members().await.unwrap().tolerates == Some(1);
-        eventually("all voters to answer", all_answer).await;
-        match clerk.transfer_leadership(None).await {
-            Ok(leader) => assert_ne!(leader, 1),
-            // The third voter has stalled since.
-            Err(error) => assert!(matches!(error, MemberError::Refused(_)), "{error}"),
-        }
+        let transfer = async || match clerk.transfer_leadership(None).await {
+            // The third voter has stalled, and the leader has stayed.
+            Err(MemberError::Refused(why)) => Err(why),
+            transferred => Ok(transferred.unwrap()),
+        };
+        assert_ne!(eventually("a transfer", transfer).await, 1);
     }
     let refused = clerk.transfer_leadership(Some(1)).await;
     assert!(matches!(&refused, Err(MemberError::Refused(why)) if why.contains("no_lead")), "{refused:?}");
