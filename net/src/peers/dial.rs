@@ -50,7 +50,7 @@ fn advice(refusal: &AdmitError) -> &'static str {
 }
 
 /// Interval between dials to an address whose node id is unknown.
-const SEEK_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const SEEK_PAUSE: Duration = Duration::from_secs(1);
 /// Backoff range of the node with the larger id. Jitter at most halves a wait, so the smaller id has at least a second to dial
 /// first. Handshakes are expensive for both sides, so these extra dials are rare.
 const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
@@ -61,22 +61,52 @@ const NEIGHBOURS: usize = 2;
 const FOUND_MAX: usize = 8;
 
 /// Dials an address whose node id is unknown, while no peer is connected or the handler asks for more peers.
-pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>) {
+pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>, mut pause: Duration) {
     let addresses = [address];
     let is_connected = || shared.links.read().values().any(|link| link.standing().is_some());
     while !shared.tasks.is_stopping() {
         tokio::select! {
-            () = tokio::time::sleep(SEEK_PAUSE) => {}
+            () = tokio::time::sleep(std::mem::replace(&mut pause, SEEK_PAUSE)) => {}
             () = shared.tasks.stopping() => return,
         }
         if is_connected() && !shared.handler.seeks_peers() {
             continue;
         }
-        if let Ok((node, established)) = dial_any(&shared, None, &addresses).await {
+        let mut heard = Heard::default();
+        if let Ok((node, established)) = dial_any(&shared, None, &addresses, &mut heard).await {
             let connection = established.connection.clone();
             if let Err(full) = shared.take_in(node, established) {
                 stream::close(&connection, CloseCode::Refused, &full);
             }
+        }
+        if heard.answer && !heard.silence {
+            addresses.iter().for_each(|address| shared.handler.answered(address));
+        }
+    }
+}
+
+/// What came back from the socket addresses of one round of dials.
+#[derive(Default)]
+struct Heard {
+    /// A node has answered at one.
+    answer: bool,
+    /// A node may be at one that has not answered, or was not tried.
+    silence: bool,
+}
+
+impl Heard {
+    fn note(&mut self, error: &DialError) {
+        match error {
+            DialError::Itself
+            | DialError::Connected
+            | DialError::Greet(GreetError::Refused(_) | GreetError::RefusedThere(_)) => self.answer = true,
+            // This node cannot send to that address at all.
+            DialError::OutOfReach(_) | DialError::Connect(_) => {}
+            DialError::Handshake(_)
+            | DialError::Timeout(_)
+            | DialError::Refused(_)
+            | DialError::Distrusted(_)
+            | DialError::Greet(_) => self.silence = true,
         }
     }
 }
@@ -97,7 +127,7 @@ pub(super) async fn until_connected(
             (true, true) => shared.limits.backoff_max,
         };
         tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
-        match dial_any(shared, Some(link.peer), addresses).await {
+        match dial_any(shared, Some(link.peer), addresses, &mut Heard::default()).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
@@ -115,6 +145,7 @@ async fn dial_any(
     shared: &Shared,
     peer: Option<u64>,
     addresses: &[Arc<str>],
+    heard: &mut Heard,
 ) -> Result<(u64, Established), String> {
     let (mut tried, mut troubles) = (Vec::new(), Vec::new());
     for address in addresses {
@@ -126,14 +157,23 @@ async fn dial_any(
                 continue;
             }
         };
-        for addr in found.take(FOUND_MAX) {
-            if tried.contains(&addr) || peer.is_none() && shared.links.is_connected_at(addr) {
+        let mut found = found.take(FOUND_MAX).peekable();
+        while let Some(addr) = found.next() {
+            let is_connected = peer.is_none() && shared.links.is_connected_at(addr);
+            heard.answer |= is_connected;
+            if is_connected || tried.contains(&addr) {
                 continue;
             }
             tried.push(addr);
             match dial(shared, peer, address, addr).await {
-                Ok(established) => return Ok(established),
-                Err(error) => troubles.push((address, error.to_string())),
+                Ok(established) => {
+                    (heard.answer, heard.silence) = (true, heard.silence || found.peek().is_some());
+                    return Ok(established);
+                }
+                Err(error) => {
+                    heard.note(&error);
+                    troubles.push((address, error.to_string()));
+                }
             }
         }
     }
@@ -188,6 +228,10 @@ async fn dial(
         return Err(DialError::Distrusted(distrust));
     }
     if peer.is_none() && shared.links.get(node).is_some_and(|link| link.standing().is_some()) {
+        if remote.is_extended() && shared.handler.checks_every_address() {
+            greet::within(limit, connection.clone(), greet::introduce(shared, remote, address, &connection))
+                .await?;
+        }
         stream::close(&connection, CloseCode::Done, "already connected");
         return Err(DialError::Connected);
     }

@@ -107,7 +107,11 @@ pub(super) async fn introduce(
     connection: &Connection,
 ) -> Result<(SendStream, FrameReader, Bytes), GreetError> {
     let (mut send, recv) = connection.open_bi().await?;
-    write_frame(&mut send, HELLO, remote.hello(shared, connection)).await?;
+    let ours = match remote.is_extended() {
+        true => shared.handler.calling_hello(remote.node, connection.remote_address()),
+        false => remote.hello(shared, connection),
+    };
+    write_frame(&mut send, HELLO, ours).await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await?;
     check_hello(shared, remote.node, &hello, connection, Some(address))

@@ -57,6 +57,21 @@ pub trait PeerHandler: Send + Sync + 'static {
         self.hello(peer)
     }
 
+    /// As [`extended_hello`](Self::extended_hello), on a connection that this node has dialled.
+    fn calling_hello(&self, peer: u64, addr: SocketAddr) -> Bytes {
+        self.extended_hello(peer, addr)
+    }
+
+    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::seek`](super::Peers::seek) even if its
+    /// id is connected from elsewhere. Must not block.
+    fn checks_every_address(&self) -> bool {
+        false
+    }
+
+    /// Reports that a node of this cluster is at this address of [`Peers::seek`](super::Peers::seek), and that no other socket
+    /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
+    fn answered(&self, _address: &str) {}
+
     /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
     /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {

@@ -344,8 +344,17 @@ impl Peers {
     /// Dials these addresses to discover nodes, once a second while no peer is connected or [`PeerHandler::seeks_peers`] is true.
     /// A node that responds is admitted as if it had dialled in. Never blocks, may be called from any thread.
     pub fn seek(&self, addresses: Vec<Arc<str>>) {
+        self.seek_after(dial::SEEK_PAUSE, addresses);
+    }
+
+    /// As [`seek`](Self::seek), without the pause before the first dial.
+    pub fn seek_at_once(&self, addresses: Vec<Arc<str>>) {
+        self.seek_after(Duration::ZERO, addresses);
+    }
+
+    fn seek_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
-            self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address));
+            self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address, pause));
         }
     }
 
