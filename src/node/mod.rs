@@ -58,6 +58,7 @@ use self::start::open;
 use self::start::open::Opened;
 use self::start::preflight;
 use self::start::repair;
+use self::start::restored;
 pub use self::stop::{Fault, StopReason};
 use crate::clerk::Clerk;
 use crate::clerk::error::{Error, Result};
@@ -97,7 +98,8 @@ impl Node {
     /// runs, even if it is still catching up; [`wait_ready`](Self::wait_ready) tells when it can serve. Takes a
     /// [`NodeConfig`](crate::NodeConfig), or [`NodeOptions`] for more settings. The network has its own runtime; calls wait on
     /// the caller's. If the address or the directory is still in use, waits up to ten seconds for each. A single node that other
-    /// machines can reach listens for three seconds before it bootstraps: its directory may have been wiped.
+    /// machines can reach listens for three seconds before it bootstraps: its directory may have been wiped. A [restored](crate::restore)
+    /// sole voter asks its other addresses for up to five seconds, and joins a restored node that outranks it.
     ///
     /// Relative paths start at the current directory of the moment of this call. The node stays in the directory that it has opened,
     /// whatever becomes of the path.
@@ -123,7 +125,16 @@ impl Node {
 
     #[inline(never)]
     fn starting(options: NodeOptions) -> Starting {
-        directory::hold(options, Self::start_on)
+        let first = directory::hold(options, Self::start_on);
+        Box::pin(async move {
+            let node = first.await?;
+            if !restored::gives_way(&node).await {
+                return Ok(node);
+            }
+            let options = NodeOptions::clone(&node.options);
+            drop(node);
+            directory::hold(options, Self::start_on).await
+        })
     }
 
     /// As [`start`](Self::start), on another file system than the operating system's.

@@ -196,6 +196,8 @@ impl NodeOptions {
     ///
     /// If it is longer than the machines take to boot, a disk that lost synced writes in a cluster-wide power cut is still
     /// outvoted. A restart while a voter is dead then takes that long.
+    ///
+    /// A restored node that is the only voter waits as long for an answer from its other addresses: they may have been restored too.
     #[must_use]
     pub fn startup_wait(self, wait: Duration) -> Self {
         Self { startup_wait: wait, ..self }

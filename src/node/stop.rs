@@ -49,12 +49,16 @@ pub enum StopReason {
     /// The node was started before this process forked, and runs only in the parent. Start nodes after the fork.
     #[error("this map belongs to the parent of this forked process: open or connect it after the fork")]
     Forked,
+    /// The node was restored and has no writes of its own, and another restored node goes on. Restart the node: it sets its copy
+    /// aside, and joins that one's cluster.
+    #[error("{0}")]
+    GaveWay(String),
 }
 
 impl StopReason {
     /// Whether starting the node again, with nothing changed, is the remedy.
     pub fn is_restartable(&self) -> bool {
-        matches!(self, Self::StaleDirectory(_) | Self::Thread(_) | Self::Network(_))
+        matches!(self, Self::StaleDirectory(_) | Self::GaveWay(_) | Self::Thread(_) | Self::Network(_))
     }
 }
 
@@ -87,12 +91,11 @@ pub enum Fault {
 impl From<StopReason> for Fault {
     fn from(reason: StopReason) -> Self {
         use StopReason::{
-            Entry, Fenced, Forked, Network, Removed, StaleDirectory, Storage, Thread, WrongCluster,
+            Entry, Fenced, Forked, GaveWay, Network, Removed, StaleDirectory, Storage, Thread, WrongCluster,
         };
         match reason {
-            Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why) => {
-                Self::Log(why)
-            }
+            Storage(why) | StaleDirectory(why) | Removed(why) | Fenced(why) | WrongCluster(why)
+            | GaveWay(why) => Self::Log(why),
             Entry { index, term, what } => Self::Entry { index, term, what },
             Thread(name) => Self::Thread(name),
             Network(why) => Self::Network(why),

@@ -7,6 +7,9 @@
 //! The result is one history. Sources of different clusters are refused, and so are sources whose logs contradict each other.
 //! The new cluster gets a random cluster id, and its configuration records the id of the sources' cluster.
 //!
+//! If several nodes are restored and list each other in [`NodeOptions::join`], one goes on and the others join it. One that has
+//! already started by then stops with [`StopReason::GaveWay`](crate::StopReason::GaveWay), and joins when it is started again.
+//!
 //! ```
 //! use raftmap::restore::{self, AcceptLostWrites};
 //! use raftmap::{Node, NodeConfig, NodeOptions};
@@ -64,6 +67,7 @@ use crate::config::NodeConfig;
 use crate::kv::{Page, Scan};
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
+use crate::node::membership::lineage::Lineage;
 use crate::node::snapshot::jobs;
 use crate::node::start::open;
 use crate::node::{NodeOptions, OptionsError, StartError};
@@ -361,13 +365,15 @@ impl<F: Fs> Found<F> {
         }
         let Left { mut map, configuration, term, .. } = left;
         let (index, term) = (Index(map.applied().index.0.saturating_add(GAP)), term.next());
+        let base = Position { index, term: map.applied().term };
         map.pass_to(Position { index, term });
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
         let configuration = next_era(&fs, configuration, node, incarnation, dir)?;
         let (cluster_id, source_cluster_id) =
             (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
-        record_id(&StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard()), cluster_id, dir)?;
+        let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
+        record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
         let written =
             jobs::write(&fs, dir, identity.cluster, &map.image(), &configuration, Some(&wal.guard()));
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
@@ -385,16 +391,24 @@ impl<F: Fs> Found<F> {
     }
 }
 
-/// Writes `CLUSTER` ahead of the log: a data directory with an empty log may already have one that names the old cluster.
-fn record_id<F: Fs>(files: &StateFiles<F>, id: ClusterUuid, dir: &Path) -> Result<(), OpenError> {
+/// Writes `CLUSTER` and `LINEAGE` ahead of the log: a data directory with an empty log may already have those of the old cluster.
+fn record_id<F: Fs>(
+    files: &StateFiles<F>,
+    id: ClusterUuid,
+    lineage: Lineage,
+    dir: &Path,
+) -> Result<(), OpenError> {
     let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
-    files.store(&StateFile::Cluster(record)).map_err(|error| {
-        let source = match error {
-            NotStored::NoSpace => io::ErrorKind::StorageFull.into(),
-            NotStored::Failed(why) => io::Error::other(why),
-        };
-        OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
-    })
+    [StateFile::Cluster(record), StateFile::Lineage(lineage)]
+        .iter()
+        .try_for_each(|file| files.store(file))
+        .map_err(|error| {
+            let source = match error {
+                NotStored::NoSpace => io::ErrorKind::StorageFull.into(),
+                NotStored::Failed(why) => io::Error::other(why),
+            };
+            OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
+        })
 }
 
 /// The address at which peers will reach the new member.

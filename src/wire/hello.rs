@@ -46,7 +46,8 @@ pub struct Hello {
     pub boot: u64,
     /// The Raft group; 0, the only one so far.
     pub group: u64,
-    /// BLAKE3 of the bootstrap entry: equal on all members, or their logs differ from the first byte.
+    /// BLAKE3 of the bootstrap entry: equal on all members, or their logs differ from the first byte. A restored log has
+    /// none, and puts its [`account`](Self::account) here.
     pub bootstrap: [u8; 32],
     /// The bootstrap settings (members and limits) as text, to print both sides of a mismatch. See also
     /// [`with_no_lead`](Self::with_no_lead).

@@ -13,6 +13,7 @@ pub mod pack;
 pub mod peer;
 pub mod quota;
 pub mod report;
+pub mod restored;
 mod welcome;
 
 #[cfg(test)]

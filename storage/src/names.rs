@@ -13,10 +13,12 @@ pub const COMMIT: &str = "COMMIT";
 pub const FENCED: &str = "FENCED";
 /// The keys in the snapshot that belong to leases of a private map.
 pub const LEASES: &str = "LEASES";
+/// What a restored cluster was made from.
+pub const LINEAGE: &str = "LINEAGE";
 /// The data directories of the node's peers.
 pub const PEERS: &str = "PEERS";
 
-pub(crate) const ALL: [&str; 6] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, PEERS];
+pub(crate) const ALL: [&str; 7] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, LINEAGE, PEERS];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
 pub(crate) const OF_LOG: [&str; 3] = [node_file::NAME, boots::FILE_NAME, forgot::NAME];
 

@@ -7,6 +7,7 @@
 //! | `recipes`      | what applications build with the map, by many clients at once      |
 //! | `cluster_id`   | clients whose servers turn into another cluster                    |
 //! | `init`         | nodes that only join, and the call that bootstraps them            |
+//! | `siblings`     | one backup that is restored on several nodes                       |
 //! | `no_lead`      | leadership transfers beside a voter that does not keep leadership  |
 //! | `small_limits` | calls that build their own transactions, under small limits        |
 //! | `faults`       | a node on a disk that fails or fills up                            |
@@ -27,4 +28,5 @@ mod init;
 mod no_lead;
 mod put_many;
 mod recipes;
+mod siblings;
 mod small_limits;

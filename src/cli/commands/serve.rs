@@ -95,8 +95,8 @@ pub(crate) struct Args {
     /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
     #[arg(long, env = "RAFTMAP_NO_REPAIR")]
     no_repair: bool,
-    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. Default and
-    /// minimum: twice --election-max
+    /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
+    /// node waits as long for its --join addresses. Default and minimum: twice --election-max
     #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
     startup_wait: Option<Duration>,
     /// Highest protocol version to use. While any member is limited to 1 or 2, all members can be rolled back to release 0.1.0 or
@@ -350,7 +350,8 @@ pub(crate) async fn run(args: Args) -> Outcome {
             fault = node.stop_reason() => {
                 // The restart rebuilds a stale data directory from the other members. Without the mark on disk, as on a full one, it
                 // would stop for the same reason again.
-                if let Some(fault) = fault.as_ref().filter(|_| is_marked_stale(&config.dir)) {
+                let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_marked_stale(&config.dir);
+                if let Some(fault) = fault.as_ref().filter(|_| is_rebuilt) {
                     tell(&format!("starts again: {fault}"));
                     continue;
                 }

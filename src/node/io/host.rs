@@ -106,7 +106,9 @@ impl<F: Fs> Host for LiveHost<F> {
 
     fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
         match file {
-            StateFile::Cluster(_) | StateFile::Fenced(_) => return self.files.store(&file),
+            StateFile::Cluster(_) | StateFile::Fenced(_) | StateFile::Lineage(_) => {
+                return self.files.store(&file);
+            }
             // The mark is a hint for a restore: no other member can ask a sole voter to truncate its log.
             StateFile::Commit { mark, .. } if self.peers.is_none() => {
                 self.jobs.store(StateFile::Commit { mark, sync: false });

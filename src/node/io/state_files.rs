@@ -4,11 +4,12 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
-use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, PEERS};
+use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, LINEAGE, PEERS};
 use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{self, ClusterRecord, FILE_BYTES_MAX, NotStored, PeerStarts, StateFile};
+use crate::node::membership::lineage::Lineage;
 use crate::node::stop::chain;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommitMark;
@@ -64,6 +65,7 @@ impl<F: Fs> StateFiles<F> {
             StateFile::Fenced(why) => {
                 return self.replace_durably(FENCED, &files::encode_fenced(self.disk, why));
             }
+            StateFile::Lineage(lineage) => return self.replace_durably(LINEAGE, &lineage.encode(self.disk)),
             StateFile::Commit { mark, sync } => (COMMIT, self.mark_commit(*mark, *sync)),
             // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
             StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers(peers))),
@@ -169,6 +171,12 @@ impl<F: Fs> StateFiles<F> {
 pub fn cluster_id_of(fs: &impl Fs, dir: &Path) -> Option<ClusterUuid> {
     let (disk, record) = ClusterRecord::decode(&read(fs, dir, CLUSTER).ok()??)?;
     record.id.filter(|_| disk_of(fs, dir).is_none_or(|own| own == disk))
+}
+
+/// The content of `LINEAGE` in the data directory `dir`, whose id is `disk`. Without it, a restored log counts as written to.
+pub(in crate::node) fn lineage_of(fs: &impl Fs, dir: &Path, disk: DiskId) -> io::Result<Option<Lineage>> {
+    let found = read(fs, dir, LINEAGE)?.and_then(|bytes| Lineage::decode(&bytes));
+    Ok(found.filter(|(named, _)| *named == disk).map(|(_, lineage)| lineage))
 }
 
 /// Why the node in `dir` was fenced, if it was.

@@ -9,8 +9,11 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{NodeId, Position};
 
+use super::callers::Dialled;
 use super::legacy;
+use super::lineage::Lineage;
 use super::peers::{Contact, Peer, Peers};
+use super::siblings::Awaits;
 use crate::raft::Incarnation;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, Configuration};
@@ -111,6 +114,8 @@ pub enum Cause {
     SecondProcess,
     /// Nothing more: this node stands back already, and leaves the peer to the other process.
     StandsBack,
+    /// This node never bootstraps: it is empty, and a cluster that does not have it as a member has dialled it.
+    Uninvited,
 }
 
 impl Cause {
@@ -127,6 +132,26 @@ pub struct Admission {
     pub(super) peers: Peers,
     /// Bytes of memory that this node may use, if it knows of a limit.
     pub(super) memory: Option<u64>,
+    /// The addresses that are dialled whoever is there: `--join`, and `--peers` if the log at the start was a restored one.
+    pub(super) sought: Arc<[Address]>,
+    pub(super) dialled: Dialled,
+    /// The content of `LINEAGE`, brought up to date with the applied entries.
+    pub(super) lineage: Option<Lineage>,
+    pub(super) awaits: Awaits,
+    /// This cluster was restored, and another restored one has dialled this node lately.
+    pub(super) is_called: bool,
+}
+
+impl Admission {
+    pub(super) fn new(own: Own, log: LogView, peers: Peers, lineage: Option<Lineage>) -> Self {
+        let is_sought = |(id, address): &(&NodeId, &Address)| {
+            log.newest.era > 0 && **id != own.hello.node && !own.join.contains(address)
+        };
+        let others = own.peers.iter().filter(is_sought).map(|(_, address)| address);
+        let sought = own.join.iter().chain(others).cloned().collect();
+        let (own, dialled, awaits) = (Arc::new(own), Dialled::new(), Awaits::Nothing);
+        Self { own, log, peers, memory: None, sought, dialled, lineage, awaits, is_called: false }
+    }
 }
 
 /// Outgoing handshakes.
@@ -143,6 +168,7 @@ impl Admission {
             // No peer may count this node among those that bootstrap with it.
             hello.protocol_min = hello.protocol_min.max(Version::V2);
         }
+        let hello = self.account().into_iter().fold(hello, Hello::accounting);
         let named = self.log.newest.disk_of(peer).filter(|disk| *disk != ANY_DISK);
         hello.knowing(named.or_else(|| Some(self.peers.get(peer)?.last_start?.disk)))
     }
@@ -170,6 +196,16 @@ impl Admission {
             memory: self.memory,
         });
         Handshake { hello: self.hello(peer), extension }
+    }
+
+    /// The handshake with which this node opens a connection. A restored sole voter may be a trial, and leaves out what would fence a
+    /// member of version 0.3.0, which believes callers.
+    pub fn calling_handshake(&self, peer: NodeId, socket: SocketAddr) -> Handshake {
+        let mut handshake = self.handshake(peer, socket);
+        if let Some(extension) = handshake.extension.as_mut().filter(|_| self.is_restored_alone()) {
+            (extension.parent_id, extension.has_writes) = (None, false);
+        }
+        handshake
     }
 
     /// Whether this node uses the handshake extension. Limited to protocol 1, it behaves like version 0.1.0.
@@ -202,6 +238,12 @@ impl Admission {
     /// # Errors
     /// The reason for the refusal, and its consequence.
     pub fn judge(&self, contact: &Contact) -> Result<(), Refusal> {
+        self.check(contact)?;
+        if contact.dialled.is_some() { Ok(()) } else { self.check_caller(contact) }
+    }
+
+    /// Whether a peer may stay connected, whichever side has dialled.
+    pub(super) fn check(&self, contact: &Contact) -> Result<(), Refusal> {
         let (ours, theirs) = (self.hello(contact.id), contact.hello());
         if theirs.node == contact.id && theirs.cluster == ours.cluster {
             self.check_fencing(contact)?;
@@ -221,6 +263,13 @@ impl Admission {
             )));
         }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {
+            (Some(false), Some((our_id, their_id))) if self.is_sibling(contact) => {
+                return Err(Cause::OtherCluster.because(format!(
+                    "node {} (cluster {their_id}) and node {} (cluster {our_id}) were restored separately, and have different logs: \
+                     unless one is a trial, only one of the two clusters may go on",
+                    contact.id, ours.node
+                )));
+            }
             (Some(false), Some((our_id, their_id))) => {
                 return Err(Cause::OtherCluster.because(format!(
                     "node {} (cluster {their_id}) has the log of another cluster than node {} (cluster {our_id}), and nothing was \
@@ -231,6 +280,7 @@ impl Admission {
             (Some(_), _) => {}
             (None, _) => legacy::check(self, &ours, theirs)?,
         }
+        self.check_against_dialled(contact)?;
         self.check_second_process(contact)
     }
 
@@ -354,14 +404,15 @@ impl Admission {
         configuration.named().map(|(id, member)| (*id, of_member(id, member.address.as_ref()))).collect()
     }
 
-    /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead.
+    /// Whether to dial all `--join` addresses even though a peer is connected: that peer may be unable to lead, or a restored
+    /// sibling may be at another.
     pub fn seeks_peers(&self) -> bool {
-        !self.log.has_leader
+        !self.log.has_leader || self.is_restored_alone() || self.is_called
     }
 
-    /// The addresses after `--join`.
-    pub fn join_addresses(&self) -> &[Address] {
-        &self.own.join
+    /// The addresses to dial whichever node is there.
+    pub fn addresses_to_seek(&self) -> &[Address] {
+        &self.sought
     }
 
     /// The address that a connected peer advertises, if that can be dialled.

@@ -5,7 +5,7 @@
 //! writes a recent committed entry's position and checksum to `COMMIT`, and after a restart follows a leader only once it has
 //! confirmed the entry. If the leader lacks the entry, this node may hold the last copy, and is fenced.
 
-use raftmap_storage::types::{Entry, NodeId, Term};
+use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
 use super::Membership;
 use super::files::StateFile;
@@ -42,6 +42,11 @@ impl CommitMarks {
     /// Whether `COMMIT` has the latest mark.
     pub(super) fn is_written(&self) -> bool {
         self.written == self.applied
+    }
+
+    /// The latest entry that was applied in its own term.
+    pub(super) fn applied_index(&self) -> Option<Index> {
+        self.applied.map(|mark| mark.position.index)
     }
 }
 

@@ -10,6 +10,7 @@ use super::peers::{Connection, Contact, Peer};
 use super::{Membership, legacy};
 use crate::node::host::Host;
 use crate::node::stop::StopReason;
+use crate::raft::membership::configuration::Address;
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::Note;
 
@@ -25,6 +26,10 @@ pub enum PeerEvent {
     Connected(Contact),
     /// The network has refused this handshake, by its copy of the admission.
     Refused(Contact, Refusal),
+    /// This node has dialled a peer that it would admit. A connection may follow.
+    Dialled(Contact),
+    /// Somebody has answered at this address after `--join`. The event for its handshake, if there was one, came before.
+    Answered(Address),
     /// The connection to this peer has ended.
     Disconnected(NodeId),
     /// A connected peer has sent a note.
@@ -40,7 +45,14 @@ impl Membership {
         evicted: &mut dyn EvictedEntries,
         host: &mut impl Host,
     ) {
+        if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
+            &event
+        {
+            self.note_sibling(contact);
+        }
         match event {
+            PeerEvent::Dialled(contact) => self.note_dialled(&contact, host),
+            PeerEvent::Answered(address) => self.note_answer(&address),
             PeerEvent::Connected(contact) => self.connected(contact, raft, host),
             PeerEvent::Refused(contact, refusal) => self.refused(&contact, refusal, host),
             PeerEvent::Disconnected(id) if self.admission.connected(id).is_some() => {
@@ -50,6 +62,7 @@ impl Membership {
             PeerEvent::Note(id, note) => self.on_note(id, note, raft, evicted, host),
         }
         self.bootstrap_or_join(raft, host);
+        self.tend_siblings(raft, host);
         self.look_at_raft(raft, host);
     }
 
@@ -120,13 +133,14 @@ impl Membership {
 
     /// Checks the handshake of an established connection, and records it or closes the connection.
     fn admit(&mut self, contact: &Contact, host: &mut impl Host) -> bool {
-        if let Err(refusal) = self.admission.judge(contact) {
+        if let Err(refusal) = self.admission.check(contact) {
             self.row(contact.id).connection = Connection::Expelled;
             host.disconnect(contact.id, &refusal.words);
             self.refused(contact, refusal, host);
             return false;
         }
         self.remember(contact, host);
+        self.learn_base(contact, host);
         let peer = self.row(contact.id);
         (peer.contact, peer.connection, peer.refused) = (Some(contact.clone()), Connection::Up, None);
         true
@@ -167,14 +181,17 @@ impl Membership {
 
     fn refused(&mut self, contact: &Contact, Refusal { cause, words }: Refusal, host: &mut impl Host) {
         // Several processes may run under one node id. Refusing a foreign one must not erase the refusal recorded for another.
-        let is_stranger = matches!(cause, Cause::Incompatible | Cause::OtherCluster);
+        let is_stranger = matches!(cause, Cause::Incompatible | Cause::OtherCluster | Cause::Uninvited);
+        // A caller of another cluster does not show that the member with its id is gone.
+        let is_caller = matches!(cause, Cause::OtherCluster | Cause::Uninvited) && contact.dialled.is_none();
         let stays = self.admission.peers.get(contact.id).is_some_and(|peer| {
             peer.connected().is_some()
+                || is_caller && peer.refused.is_some_and(|(before, _)| before != Cause::Uninvited)
                 || is_stranger
                     && (peer.is_refused_for(Cause::SecondProcess) || peer.is_refused_for(Cause::Successor))
         });
         if !stays {
-            self.row(contact.id).refused = Some((cause, self.now));
+            self.row(contact.id).refused = Some((if is_caller { Cause::Uninvited } else { cause }, self.now));
         }
         match cause {
             Cause::Incompatible
@@ -187,6 +204,14 @@ impl Membership {
                 );
                 self.log_error(contact, words);
             }
+            Cause::Uninvited => {
+                if self.bootstraps_at.take().is_some() {
+                    self.update_record(host, |_| {});
+                }
+                if self.admission.addresses_to_seek().is_empty() && self.admission.own.peers.len() == 1 {
+                    self.log_error(contact, words);
+                }
+            }
             Cause::Incompatible | Cause::StandsBack => {}
             Cause::Fenced => self.fence(&words, host),
             Cause::Successor if !self.admission.log.has_leader => self.fence(&words, host),
@@ -198,7 +223,7 @@ impl Membership {
     /// Fences this node if, while it had a leader, it recently met a cluster that was restored from its own.
     pub(super) fn lost_leader(&mut self, host: &mut impl Host) {
         let successor = self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::Successor));
-        if let Some((words, _)) = successor.and_then(|(_, peer)| peer.logged.clone()) {
+        if let Some(words) = successor.map(|(id, _)| self.admission.superseded_by(id)) {
             self.fence(&words, host);
         }
     }

@@ -2,6 +2,11 @@
 //!
 //! A node bootstraps, or leads alone, because no peer responds. These handshakes prove that decision wrong. The list is short on
 //! purpose: any other foreign peer is only refused, or a stray process could stop a working cluster.
+//!
+//! The address in a handshake is only a claim. So a peer stands in a voter's place only if this node has dialled it there. The two
+//! cases that need no dial concern a sole voter, which has no address to dial.
+
+use raftmap_storage::types::NodeId;
 
 use super::admission::{Admission, Cause, Refusal};
 use super::peers::Contact;
@@ -13,18 +18,14 @@ impl Admission {
     pub(super) fn check_fencing(&self, contact: &Contact) -> Result<(), Refusal> {
         let (own, peer) = (self.own.hello.node, contact.id);
         if self.is_successor(contact) {
-            return Err(Cause::Successor.because(format!(
-                "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to \
-                 join that cluster, start node {own} with a new data directory and `NodeOptions::join`; if it is only a trial, \
-                 stop it"
-            )));
+            return Err(Cause::Successor.because(self.superseded_by(peer)));
         }
         let why = if self.is_rolled_back_to_alone(contact) {
             format!(
                 "node {own} is the only voter by its own log, but node {peer} has a later configuration with other voters: the \
                  data directory of node {own} is a stale copy; start it with its current one, or with a new one and `NodeOptions::join`"
             )
-        } else if !self.shows_other_cluster(contact) {
+        } else if !self.shows_other_cluster(contact) || self.is_parent_of(contact) {
             return Ok(());
         } else if self.never_had(contact) {
             format!(
@@ -41,6 +42,15 @@ impl Admission {
             return Ok(());
         };
         Err(Cause::Fenced.because(why))
+    }
+
+    /// Why this node is fenced for a member of the cluster that was restored from its own.
+    pub(super) fn superseded_by(&self, peer: NodeId) -> String {
+        let own = self.own.hello.node;
+        format!(
+            "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to join \
+             that cluster, start node {own} with a new data directory and `NodeOptions::join`; if it is only a trial, stop it"
+        )
     }
 
     /// Whether the peer's log is known to be another cluster's.
@@ -74,6 +84,7 @@ impl Admission {
             }
             None => contact.hello().knows().is_some(),
         };
+        let is_missing = is_missing && self.has_dialled_voter(contact);
         is_missing && expects_this_node
     }
 
@@ -100,18 +111,22 @@ impl Admission {
 
     /// Whether the peer's cluster was restored from this one, and the peer is at a voter's address.
     fn is_successor(&self, contact: &Contact) -> bool {
-        let Some(said) = contact.extension() else { return false };
-        // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
-        let is_there = self.log.newest.voting().iter().any(|(id, voter)| {
-            let address = voter.address.as_ref().or(self.own.peers.get(id));
-            address.is_some_and(|address| {
-                *address == said.process.address || contact.dialled.as_ref() == Some(address)
-            })
-        });
-        said.parent_id.is_some() && said.parent_id == self.log.likely_id() && is_there
+        self.is_parent_of(contact) && self.has_dialled_voter(contact)
     }
 
-    fn is_only_voter(&self) -> bool {
+    fn is_parent_of(&self, contact: &Contact) -> bool {
+        contact.extension().and_then(|said| said.parent_id).is_some_and(|id| Some(id) == self.log.likely_id())
+    }
+
+    /// Whether this node has reached the peer by dialling a voter's address.
+    fn has_dialled_voter(&self, contact: &Contact) -> bool {
+        let Some(dialled) = &contact.dialled else { return false };
+        // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
+        let voters = self.log.newest.voting();
+        voters.iter().any(|(id, voter)| voter.address.as_ref().or(self.own.peers.get(id)) == Some(dialled))
+    }
+
+    pub(super) fn is_only_voter(&self) -> bool {
         let (configuration, own) = (&self.log.newest, self.incarnation());
         // A new data directory starts from a snapshot, in which an earlier incarnation of its node id may be the only voter.
         configuration.has_vote(own)

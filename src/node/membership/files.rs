@@ -1,6 +1,6 @@
 //! The state files beside the log, and their encoding. `storage/FORMAT.md` has their layout.
 //!
-//! `CLUSTER`, `COMMIT` and `FENCED` contain a disk id, and are ignored in any other data directory: released versions leave them
+//! `CLUSTER`, `COMMIT`, `FENCED` and `LINEAGE` contain a disk id, and are ignored in any other data directory: released versions leave them
 //! behind when they quarantine a log.
 
 use std::collections::BTreeMap;
@@ -9,6 +9,7 @@ use raftmap_storage::types::{DiskId, Entry, NodeId, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use super::lineage::Lineage;
 use crate::codec;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::{CommitMark, Init};
@@ -34,6 +35,8 @@ pub enum StateFile {
     Cluster(ClusterRecord),
     /// `FENCED`, with the reason: durable before the node exits.
     Fenced(String),
+    /// `LINEAGE`: durable before the node goes on.
+    Lineage(Lineage),
     /// `COMMIT`: written in the background.
     Commit {
         /// The entry.

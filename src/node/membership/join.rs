@@ -316,6 +316,7 @@ impl Membership {
     fn release_quarantine(&self, host: &mut impl Host) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
+            Some(_) if self.has_replaced_copy() => host.delete_quarantine(),
             Some(_) => {
                 tracing::warn!(dir = %self.dir, "the files in `damaged` stay: they are not known to be of this cluster")
             }
@@ -336,6 +337,10 @@ impl Membership {
         }
         if self.awaits_initial_members(raft) {
             return Err(AdminError::UnderWay { waits_for: "the initial members to catch up".into() });
+        }
+        if self.awaits_siblings() {
+            let waits_for = "the other restored nodes to answer or to give way".into();
+            return Err(AdminError::UnderWay { waits_for });
         }
         if matches!(admin_request, AdminRequest::Quota(Some(_))) && raft.configuration().quota.is_none() {
             self.check_first_quota(raft)?;

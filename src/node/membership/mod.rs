@@ -9,6 +9,7 @@
 mod addresses;
 mod admission;
 mod bootstrap;
+mod callers;
 mod commit_mark;
 mod connections;
 mod downgrade;
@@ -17,9 +18,11 @@ pub mod files;
 pub mod id_entry;
 mod join;
 mod legacy;
+pub mod lineage;
 mod peers;
 mod repair;
 pub(super) mod revocation;
+mod siblings;
 #[cfg(test)]
 pub(super) mod tests;
 
@@ -37,9 +40,12 @@ pub use self::connections::PeerEvent;
 use self::files::{ClusterRecord, NotStored, PeerStarts, StateFile};
 use self::join::Join;
 pub use self::join::{LeaderAnswer, Question};
+use self::lineage::Lineage;
 pub use self::peers::Contact;
 use self::peers::{Peer, Peers};
 pub use self::repair::{Whereabouts, check_repair};
+pub use self::siblings::Awaits;
+use self::siblings::Siblings;
 use super::host::Host;
 use super::stop::StopReason;
 use crate::config::MEMBER_MEMORY_MIN;
@@ -73,6 +79,8 @@ pub struct Settings {
     pub wait_unit_ticks: u32,
     /// A random cluster id, in case this node is the one to propose it.
     pub drawn_id: ClusterUuid,
+    /// How long a restored sole voter waits for an answer from its addresses.
+    pub startup_wait_ticks: u32,
 }
 
 /// The state that a node finds in its data directory at startup, besides the log.
@@ -90,6 +98,8 @@ pub struct Found {
     pub has_writes: bool,
     /// This start has bootstrapped the log, with no other voter.
     pub bootstrapped_alone: bool,
+    /// The content of `LINEAGE`, brought up to date with the log.
+    pub lineage: Option<Lineage>,
 }
 
 /// The files in `damaged/`.
@@ -97,6 +107,8 @@ pub struct Found {
 pub struct Quarantine {
     /// The cluster id in the quarantined files, if it can still be read.
     pub cluster_id: Option<ClusterUuid>,
+    /// Their `LINEAGE`, if they are of a restored cluster.
+    pub lineage: Option<Lineage>,
 }
 
 /// Why a leader serves no client yet.
@@ -106,6 +118,8 @@ pub enum NotServing {
     NoClusterId,
     /// `init` has bootstrapped the cluster, and this node is its only voter so far.
     Initializing,
+    /// This node is the only voter of a restored cluster, and another restored node may be serving.
+    Restored,
 }
 
 /// One node's state for admission, bootstrap and join.
@@ -139,14 +153,25 @@ pub struct Membership {
     join: Join,
     addresses: AddressBook,
     marks: CommitMarks,
+    siblings: Siblings,
     fault: Option<StopReason>,
 }
 
 impl Membership {
     /// The membership of a node that starts with this log and this map.
     pub fn new(settings: Settings, found: Found, raft: &mut Raft, map: &StateMachine) -> Self {
-        let Settings { own, listen, dir, wanted_role, bootstrap, wait_unit_ticks, drawn_id } = settings;
-        let Found { record, commit_mark, last_starts, quarantine, has_writes, bootstrapped_alone } = found;
+        let Settings {
+            own,
+            listen,
+            dir,
+            wanted_role,
+            bootstrap,
+            wait_unit_ticks,
+            drawn_id,
+            startup_wait_ticks,
+        } = settings;
+        let Found { record, commit_mark, last_starts, quarantine, has_writes, bootstrapped_alone, lineage } =
+            found;
         let (is_empty, joins) = (!raft.has_begun(), !own.join.is_empty());
         let may_bootstrap = is_empty && !joins && record.is_none() && quarantine.is_none();
         let has_id = record.as_ref().is_some_and(|record| record.id.is_some());
@@ -162,7 +187,7 @@ impl Membership {
             has_leader: false,
             is_in_startup_check: false,
         };
-        let admission = Admission { own: Arc::new(own), log, peers, memory: None };
+        let admission = Admission::new(own, log, peers, lineage);
         let mut membership = Self {
             is_unpublished: true,
             stands_back: false,
@@ -182,10 +207,12 @@ impl Membership {
             join: Join::new(wanted_role, is_empty && joins),
             addresses: AddressBook::new(listen),
             marks: CommitMarks::new(commit_mark),
+            siblings: Siblings::new(&admission, startup_wait_ticks.into()),
             fault: None,
             admission: Arc::new(admission),
         };
         Arc::make_mut(&mut membership.admission).log = membership.view(raft);
+        membership.decide_wait();
         raft.set_cluster_id(membership.cluster_id().or(membership.proposed_id));
         // A log of release 0.1.0 gets no cluster id once it has writes. Any other is still at version 1 because its first start was
         // cut short, and was not upgraded.
@@ -218,7 +245,7 @@ impl Membership {
 
     /// Whether the next tick may do something.
     pub fn is_busy(&self) -> bool {
-        self.bootstraps_at.is_some() || self.init().is_some()
+        self.bootstraps_at.is_some() || self.init().is_some() || self.siblings.waits_for.is_some()
     }
 
     /// Whether no tick has an effect before the next input: no other node is known, and the configuration and the state files
@@ -226,7 +253,7 @@ impl Membership {
     pub fn is_at_rest(&self) -> bool {
         (self.marks.is_written() || !self.admission.speaks_extension())
             && self.admission.peers.iter().next().is_none()
-            && self.admission.own.join.is_empty()
+            && self.admission.sought.is_empty()
             && !self.admission.has_moved()
             && self.quarantine.is_none()
             && self.id_to_propose().is_none()
@@ -239,6 +266,7 @@ impl Membership {
             self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::SecondProcess));
         let second = refusing.and_then(|(_, peer)| Some(peer.logged.as_ref()?.0.clone()));
         let init = || self.init().filter(|_| self.awaits_initial_members(raft)).and(raft.waits_for());
+        let second = second.or_else(|| self.siblings.waits_for.clone());
         second.or_else(|| Some(format!("init waits for {}", init()?))).or_else(|| self.join.waits_for.clone())
     }
 
@@ -246,6 +274,9 @@ impl Membership {
     pub fn not_serving(&self, raft: &Raft) -> Option<NotServing> {
         if self.awaits_initial_members(raft) {
             return Some(NotServing::Initializing);
+        }
+        if self.siblings.waits_for.is_some() {
+            return Some(NotServing::Restored);
         }
         self.id_to_propose().map(|_| NotServing::NoClusterId)
     }
@@ -298,6 +329,7 @@ impl Membership {
         self.now += 1;
         if self.now.is_multiple_of(RETRY_EVERY) {
             self.forget_refusals();
+            self.forget_dialled();
             self.store_record(host);
             if !self.has_advised_join && self.advises_join() {
                 self.has_advised_join = true;
@@ -312,6 +344,7 @@ impl Membership {
         self.look_at_raft(raft, host);
         self.tend_addresses(host);
         self.add_initial_members(raft, host);
+        self.tend_siblings(raft, host);
         self.tend_join(raft, host);
         self.write_commit_mark(raft, host);
     }
@@ -324,6 +357,9 @@ impl Membership {
         raft: &mut Raft,
         host: &mut impl Host,
     ) {
+        if self.admission.is_unwritten() {
+            self.note_write(entry, map);
+        }
         if self.has_writes && self.proposed_id.is_none() && !id_entry::is_pristine(map) {
             return;
         }

@@ -29,6 +29,7 @@ mod bootstrap;
 mod commit_mark;
 mod fencing;
 mod legacy;
+mod siblings;
 
 /// Two cluster ids.
 const A: ClusterUuid = ClusterUuid::from_bytes([0xAA; 16]);
@@ -196,6 +197,7 @@ impl Plan {
             wanted_role: WantedRole::Vote { replacing: None },
             bootstrap: self.bootstrap(self.peers.keys().copied().collect()),
             wait_unit_ticks: ELECTION,
+            startup_wait_ticks: 2 * ELECTION,
             drawn_id: ClusterUuid::from_bytes([self.id as u8; 16]),
         };
         Membership::new(settings, self.found.clone(), raft, map)
@@ -343,8 +345,20 @@ impl Node {
 
     /// A peer that sees this node at `seen_at` calls. Returns why the peer is refused.
     fn meet_from(&mut self, seen_at: Address, peer: &Node) -> Option<Cause> {
-        let said = peer.admission().handshake(self.admission().incarnation().id, seen_at.socket().unwrap());
+        let said =
+            peer.admission().calling_handshake(self.admission().incarnation().id, seen_at.socket().unwrap());
         let contact = self.contact(said);
+        self.judge(contact).err().map(|refusal| refusal.cause)
+    }
+
+    /// This node dials a peer at the address of its id. Returns why the peer is refused.
+    fn dial(&mut self, peer: &Node) -> Option<Cause> {
+        let own = &self.admission().own;
+        let said = peer.admission().handshake(own.hello.node, own.process.address.socket().unwrap());
+        let contact = Contact { dialled: Some(address(said.hello.node.0)), ..self.contact(said) };
+        if self.admission().judge(&contact).is_ok() {
+            self.event(PeerEvent::Dialled(contact.clone()));
+        }
         self.judge(contact).err().map(|refusal| refusal.cause)
     }
 

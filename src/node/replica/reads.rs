@@ -56,9 +56,14 @@ impl Replica {
         }
     }
 
-    /// Whether this node's map belongs to a cluster: its log is not empty, and `init` is not still in progress.
+    /// Whether this node's map belongs to a cluster: its log is not empty, `init` is not still in progress, and it is
+    /// not a restored copy that may yet give way.
     pub(super) fn has_cluster(&self) -> bool {
-        self.raft.has_begun() && self.membership.not_serving(&self.raft) != Some(NotServing::Initializing)
+        self.raft.has_begun()
+            && !matches!(
+                self.membership.not_serving(&self.raft),
+                Some(NotServing::Initializing | NotServing::Restored)
+            )
     }
 
     /// Every read that arrived since the last round shares the next one.

@@ -52,7 +52,7 @@ impl Replica {
         }
         match self.membership.not_serving(&self.raft) {
             Some(NotServing::NoClusterId) => Err(Refusal::Busy),
-            Some(NotServing::Initializing) => Err(self.not_leader()),
+            Some(NotServing::Initializing | NotServing::Restored) => Err(self.not_leader()),
             None => self.check_cleanup(),
         }
     }

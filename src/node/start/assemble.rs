@@ -27,6 +27,7 @@ use crate::node::io::runtime::OwnRuntime;
 use crate::node::io::serve::Service;
 use crate::node::io::{leader_client, serve};
 use crate::node::log::threads;
+use crate::node::membership::Awaits;
 use crate::node::options::NodeOptions;
 use crate::node::shared::{CloseOnDrop, Shared};
 use crate::node::shutdown::{Threads, outlive, watch_over};
@@ -102,7 +103,8 @@ fn assemble<F: Fs>(
         // Use the newest configuration: after a restart a node does not know which one is committed.
         peers.revoke(&replica.raft().configuration().revoked);
         host::dial(peers, &admission);
-        peers.seek(admission.join_addresses().iter().map(|address| address.as_str().into()).collect());
+        let sought = admission.addresses_to_seek().iter().map(|address| address.as_str().into()).collect();
+        if admission.awaits() == Awaits::Answers { peers.seek_at_once(sought) } else { peers.seek(sought) }
     }
 
     let (writer, writer_threads) =

@@ -8,3 +8,4 @@ mod offline;
 pub mod open;
 pub(super) mod preflight;
 pub(super) mod repair;
+pub(super) mod restored;

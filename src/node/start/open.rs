@@ -14,12 +14,13 @@ use raftmap_storage::types::{
 };
 use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
-use super::{directory, memory, repair};
+use super::{directory, memory, repair, restored};
 use crate::config::{NodeConfig, TICK, ticks};
 use crate::kv::{Limits, ReadSnapshotLimits, StateMachine};
 use crate::node::StartError;
 use crate::node::format;
 use crate::node::io::state_files::{self, StateFiles};
+use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::{Found, Membership, Own, Settings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{BOOTSTRAP_HARD_STATE, LogGrowth, Replica, ReplicaConfig};
@@ -191,6 +192,21 @@ pub fn open_sized<F: Fs>(
     cluster: ClusterId,
     sizes: &Sizes,
 ) -> Result<Opened<F>, StartError> {
+    loop {
+        match open_unless_given_way(fs, options, cluster, sizes)? {
+            Some(opened) => return Ok(opened),
+            None => raftmap_storage::set_aside(fs, &options.config.dir)?,
+        }
+    }
+}
+
+/// `None`: the directory holds a restored copy that has given way to a sibling, and still has no writes.
+fn open_unless_given_way<F: Fs>(
+    fs: &F,
+    options: &NodeOptions,
+    cluster: ClusterId,
+    sizes: &Sizes,
+) -> Result<Option<Opened<F>>, StartError> {
     let config = &options.config;
     let io = |source| StartError::Io { path: config.dir.clone(), source };
     if let Some(why) = state_files::fenced(fs, &config.dir).map_err(io)? {
@@ -243,6 +259,29 @@ pub fn open_sized<F: Fs>(
     if let Some((_, newest)) = configurations.last() {
         format::require(Some(&wal.guard()), newest).map_err(|error| io(io::Error::other(error)))?;
     }
+    if let Some((_, newest)) = configurations.last().filter(|(_, it)| it.era > 0 && options.private.is_none())
+    {
+        let stored = state_files::lineage_of(fs, &config.dir, wal.disk_id()).map_err(io)?;
+        found.lineage =
+            restored::lineage(stored, (identity.node, wal.disk_id()), (&recovered, newest), map.limits());
+        if let Some(lineage) = &mut found.lineage {
+            let can_join =
+                found.quarantine.is_none() && (!options.join.is_empty() || options.members().len() > 1);
+            if std::mem::take(&mut lineage.gives_way) && lineage.unwritten_through.is_some() && can_join {
+                tracing::warn!(
+                    dir = %config.dir.display(),
+                    "another restored node goes on: this copy has no writes of its own, and stays in `damaged` until this node has \
+                     joined that cluster"
+                );
+                return Ok(None);
+            }
+            if stored != Some(*lineage)
+                && let Err(NotStored::Failed(why)) = files.store(&StateFile::Lineage(*lineage))
+            {
+                return Err(io(io::Error::other(why)));
+            }
+        }
+    }
     // The handshake reports the log's bootstrap settings, even if the command line has changed since.
     let mut begun = asked.clone();
     if !waits {
@@ -270,6 +309,7 @@ pub fn open_sized<F: Fs>(
         bootstrap: asked,
         wait_unit_ticks: options.wait_unit_ticks(),
         drawn_id: cluster_id,
+        startup_wait_ticks: ticks(options.startup_wait.max(2 * config.timing.election_max)),
     };
     // An empty log may catch up from a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
@@ -285,7 +325,7 @@ pub fn open_sized<F: Fs>(
             private.wall_clock_ttls.then(|| files.wall_clock(status.last.term, status.term.next()));
         replica.begin_private_run(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
     }
-    Ok(Opened { wal, replica, hello, files, memory: sizes.memory })
+    Ok(Some(Opened { wal, replica, hello, files, memory: sizes.memory }))
 }
 
 /// Reads the state files beside a log that has `configurations` configuration entries.
@@ -312,6 +352,7 @@ fn found<F: Fs>(
         quarantine: repair::quarantine(fs, dir)?,
         has_writes: commands > 1,
         bootstrapped_alone: false,
+        lineage: None,
     })
 }
 
@@ -488,7 +529,7 @@ fn no_bootstrap(error: impl std::error::Error) -> StartError {
 }
 
 /// An entry above the log's snapshot; otherwise why there is none.
-fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
+pub(super) fn entry_at(recovered: &Recovered, index: Index) -> Result<Entry, String> {
     if let Some(entry) = recovered.tail.iter().find(|entry| entry.position.index == index) {
         return Ok(entry.clone());
     }

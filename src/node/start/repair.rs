@@ -20,7 +20,7 @@ use crate::clerk::Clerk;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::servers::ServerAddress;
 use crate::node::StartError;
-use crate::node::io::state_files::cluster_id_of;
+use crate::node::io::state_files::{cluster_id_of, lineage_of};
 use crate::node::membership::{Quarantine, Whereabouts, check_repair};
 use crate::node::options::{NodeOptions, Repair};
 use crate::node::snapshot::jobs;
@@ -133,5 +133,9 @@ pub(in crate::node) fn quarantine<F: Fs>(fs: &F, dir: &Path) -> io::Result<Optio
     // Version 0.2.0 wrote no `CLUSTER`.
     let logged = || configurations_left(fs, &damaged).iter().find_map(Configuration::cluster_id);
     let cluster_id = || disk_of(fs, &damaged).and_then(|_| cluster_id_of(fs, &damaged).or_else(logged));
-    Ok(names.iter().any(|name| is_of_node(name)).then(|| Quarantine { cluster_id: cluster_id() }))
+    let lineage = || lineage_of(fs, &damaged, disk_of(fs, &damaged)?).ok()?;
+    Ok(names
+        .iter()
+        .any(|name| is_of_node(name))
+        .then(|| Quarantine { cluster_id: cluster_id(), lineage: lineage() }))
 }

@@ -247,6 +247,7 @@ fn admission(hello: &Hello, peer: NodeId) -> Arc<Admission> {
             limits: Default::default(),
         },
         wait_unit_ticks: 1,
+        startup_wait_ticks: 100,
         drawn_id: ClusterUuid::from_bytes([1; 16]),
     };
     Membership::new(settings, Found::default(), &mut raft, &StateMachine::new(Limits::default()))

@@ -15,7 +15,7 @@ use raftmap_storage::types::NodeId;
 
 pub use self::output::{PeerOutput, send_snapshot};
 use super::inbox::{Inbox, Lane};
-use crate::node::membership::{Admission, Contact, PeerEvent};
+use crate::node::membership::{Admission, Awaits, Contact, PeerEvent};
 use crate::node::replica::Input;
 use crate::node::shared::{Connected, Shared, lock};
 use crate::node::snapshot::receive::{Arrivals, Arriving, Refused};
@@ -51,6 +51,20 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         self.admission().seeks_peers()
     }
 
+    fn calling_hello(&self, peer: u64, socket: SocketAddr) -> Bytes {
+        self.admission().calling_handshake(NodeId(peer), socket).encode().unwrap_or_default()
+    }
+
+    fn checks_every_address(&self) -> bool {
+        self.admission().checks_every_address()
+    }
+
+    fn answered(&self, address: &str) {
+        if let Some(address) = address.parse().ok().filter(|_| self.admission().awaits() != Awaits::Nothing) {
+            self.report(PeerEvent::Answered(address));
+        }
+    }
+
     fn members_may_change(&self) -> bool {
         self.admission().members_may_change()
     }
@@ -62,11 +76,16 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
 
     fn check_peer(&self, peer: u64, who: &Rival, dialled: Option<&str>) -> Result<(), String> {
         let contact = self.contact(peer, who, dialled)?;
-        self.admission().judge(&contact).map_err(|refusal| {
+        let admission = self.admission();
+        if let Err(refusal) = admission.judge(&contact) {
             let words = refusal.words.clone();
             self.report(PeerEvent::Refused(contact, refusal));
-            words
-        })
+            return Err(words);
+        }
+        if contact.dialled.is_some() && admission.checks_every_address() {
+            self.report(PeerEvent::Dialled(contact));
+        }
+        Ok(())
     }
 
     fn is_another(&self, peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {

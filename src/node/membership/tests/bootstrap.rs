@@ -133,9 +133,12 @@ fn a_majority_waits_ten_election_timeouts_and_a_lone_node_three_seconds() {
 
 #[test]
 fn an_empty_node_records_that_it_has_heard_of_a_cluster() {
-    for plan in [Plan::empty(1), Plan::joiner(1)] {
-        let mut node = plan.start();
-        assert_eq!(node.meet(&member(2).start()), None);
+    for (plan, dials) in [(Plan::empty(1), false), (Plan::empty(1), true), (Plan::joiner(1), true)] {
+        let (mut node, other) = (plan.start(), member(2).start());
+        match dials {
+            true => assert_eq!(node.dial(&other), None),
+            false => assert_eq!(node.meet(&other), Some(Cause::Uninvited)),
+        }
         assert!(node.host.files.contains(&StateFile::Cluster(ClusterRecord::default())));
         assert_eq!(node.membership.state(&node.raft), BootstrapState::AwaitsLeader);
     }
@@ -143,7 +146,7 @@ fn an_empty_node_records_that_it_has_heard_of_a_cluster() {
 
 #[test]
 fn no_node_bootstraps_with_join_a_record_or_a_quarantine() {
-    let quarantine = Some(Quarantine { cluster_id: None });
+    let quarantine = Some(Quarantine { cluster_id: None, lineage: None });
     let repaired = Plan { found: Found { quarantine, ..Found::default() }, ..Plan::empty(1) };
     for (plan, bootstraps) in
         [(Plan::empty(1), true), (Plan::joiner(1), false), (marked(1), false), (repaired, false)]
@@ -160,7 +163,7 @@ fn no_node_bootstraps_with_join_a_record_or_a_quarantine() {
 #[test]
 fn a_quarantine_is_deleted_only_once_the_same_cluster_has_filled_the_node() {
     let check = |cluster_id, voters: &[(u64, u8)], is_deleted| {
-        let found = Found { quarantine: Some(Quarantine { cluster_id }), ..Found::default() };
+        let found = Found { quarantine: Some(Quarantine { cluster_id, lineage: None }), ..Found::default() };
         let mut node = Plan { found, ..Plan::level_2(1, named(A, voters)) }.start();
         node.tick(200);
         assert_eq!(node.host.has_deleted_quarantine, is_deleted, "{cluster_id:?} {voters:?}");

@@ -9,7 +9,7 @@ const ADMITTED: Option<Cause> = None;
 #[track_caller]
 fn check(ours: &Plan, theirs: &Plan, expected: Option<Cause>) {
     let mut node = ours.start();
-    assert_eq!(node.meet(&theirs.start()), expected);
+    assert_eq!(node.dial(&theirs.start()), expected);
     assert_eq!(node.is_fenced(), matches!(expected, Some(Cause::Fenced | Cause::Successor)));
 }
 
@@ -75,7 +75,6 @@ fn a_member_without_a_leader_is_fenced_by_its_clusters_successor_at_a_voters_add
     check(&ours, &restored(A), Some(Cause::Successor));
     check(&ours, &restored(ClusterUuid::from_bytes([0xCC; 16])), REFUSED);
     let trial = restored(A).copied();
-    check(&ours, &trial, REFUSED);
     // The voter's address may be a name, which the successor does not advertise.
     let mut node = ours.start();
     let dialled =
@@ -92,12 +91,36 @@ fn a_member_with_a_leader_is_fenced_only_if_it_loses_that_while_the_successor_is
     for (ticks_since, is_fenced) in [(1_000, true), (2_000, false)] {
         let mut node = Plan::level_2(1, named(A, THREE)).start();
         node.follow(3);
-        assert_eq!(node.meet(&restored(A).start()), Some(Cause::Successor));
+        assert_eq!(node.dial(&restored(A).start()), Some(Cause::Successor));
+        assert_eq!(node.meet(&restored(A).start()), REFUSED);
         node.tick(ticks_since);
         assert!(!node.is_fenced() && node.logged(2).is_some());
         node.lose_leader();
         assert_eq!(node.is_fenced(), is_fenced, "{ticks_since} ticks later");
+        assert!(node.membership.fault().is_none_or(|fault| fault.to_string().contains("was restored")));
     }
+}
+
+#[test]
+fn no_caller_stands_in_a_voters_place() {
+    let founder = Plan::level_2(3, named(B, &[(1, 7), (2, 8), (3, 3)])).with_writes();
+    for (ours, theirs) in
+        [(Plan::level_2(1, named(A, THREE)), restored(A)), (Plan::level_1(1).of_cluster(A), founder)]
+    {
+        let mut node = ours.start();
+        // With all that a caller of version 0.3.0 says.
+        assert!(node.judge(node.contact(theirs.handshake())).is_err() && !node.is_fenced());
+    }
+    let mut node = Plan::level_2(1, named(A, &[(1, 1), (2, 2)])).start();
+    let stranger = Plan::level_2(2, named(B, &[(2, 8)])).on(8).start();
+    for dials in [false, true] {
+        assert!(node.membership.fault().is_none());
+        for _ in 0..10 {
+            assert!(node.meet(&stranger).is_some() && (!dials || node.dial(&stranger).is_some()));
+            node.tick(100);
+        }
+    }
+    assert!(matches!(node.membership.fault(), Some(StopReason::WrongCluster(_))));
 }
 
 #[test]

@@ -1,0 +1,62 @@
+//! The start of a restored node: whether its log has writes of its own, and the wait in which it may give way to a sibling.
+
+use std::time::Duration;
+
+use raftmap_storage::Recovered;
+use raftmap_storage::types::{DiskId, Index, NodeId, Position, Term};
+use tokio::time::{Instant, sleep};
+
+use super::open::entry_at;
+use crate::kv::Limits;
+use crate::node::membership::Awaits;
+use crate::node::membership::lineage::{Lineage, is_write};
+use crate::node::{Node, StopReason};
+use crate::raft::Incarnation;
+use crate::raft::membership::configuration::Configuration;
+
+/// How long a start waits for the first answers from the other addresses: two dials of each.
+const ANSWERS_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long it waits if a sibling has answered, which dials this node about once a second.
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL: Duration = Duration::from_millis(10);
+
+/// The lineage of a directory, brought up to date with its log. `stored` is the content of `LINEAGE`.
+pub(super) fn lineage(
+    stored: Option<Lineage>,
+    (id, disk): (NodeId, DiskId),
+    (log, newest): (&Recovered, &Configuration),
+    limits: &Limits,
+) -> Option<Lineage> {
+    let snapshot = log.snapshot.filter(|_| newest.era > 0)?.position;
+    // Version 0.3.0 wrote no such file. Its restore leaves a sole voter that has never voted, in a term that is one above the sources'.
+    let is_new = log.last == snapshot
+        && (log.hard_state.term, log.hard_state.vote) == (snapshot.term, None)
+        && newest.named().count() == 1
+        && newest.has_vote(Incarnation { id, disk });
+    let base = Position { term: Term(snapshot.term.0.saturating_sub(1)), ..snapshot };
+    let mut lineage = stored.or_else(|| is_new.then(|| Lineage::restored(newest, base)))?;
+    let may_be_write = |index| entry_at(log, Index(index)).map_or(true, |entry| is_write(&entry, limits));
+    let is_unchanged = lineage.is_unchanged_by(newest);
+    lineage.unwritten_through = lineage.unwritten_through.filter(|through| {
+        is_unchanged && snapshot.index <= *through && !(through.next().0..=log.last.index.0).any(may_be_write)
+    });
+    Some(lineage)
+}
+
+/// Whether a node that has just started gives way to a sibling at once. It has stopped then, and can be started again before any
+/// caller has a handle to it.
+pub(in crate::node) async fn gives_way(node: &Node) -> bool {
+    let begun = Instant::now();
+    while !node.monitor.has_stopped() {
+        let timeout = match node.shared.admission().map(|admission| admission.awaits()).unwrap_or_default() {
+            Awaits::Nothing => return false,
+            Awaits::Answers => ANSWERS_TIMEOUT,
+            Awaits::Sibling => SIBLING_TIMEOUT,
+        };
+        if begun.elapsed() >= timeout {
+            return false;
+        }
+        sleep(POLL).await;
+    }
+    matches!(node.shared.fault(), Some(StopReason::GaveWay(_))) && node.stop().await.is_err()
+}

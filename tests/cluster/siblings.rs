@@ -1,0 +1,98 @@
+//! One backup that is restored on several nodes.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap::restore::{self, AcceptLostWrites};
+use raftmap::{Error, MemberRole, NodeOptions, StopReason};
+use support::{Member, eventually, finishes, free_addresses, node_config};
+use tempfile::TempDir;
+
+struct Machines {
+    dir: TempDir,
+    addresses: BTreeMap<u64, SocketAddr>,
+}
+
+impl Machines {
+    /// Nodes 1 and 2, each restored from one backup.
+    async fn restored() -> Self {
+        let machines = Self { dir: tempfile::tempdir().unwrap(), addresses: free_addresses(2) };
+        let backup = machines.dir.path().join("map.backup");
+        let source = Member::open(machines.dir.path().join("source")).await;
+        source.put("before", "1").await.unwrap();
+        source.node.backup(&backup).await.unwrap();
+        source.node.shutdown().await.unwrap();
+        for id in [1, 2] {
+            let found = restore::look(std::slice::from_ref(&backup)).unwrap();
+            found.restore(&machines.alone(id), AcceptLostWrites).unwrap();
+        }
+        machines
+    }
+
+    fn path(&self, id: u64) -> PathBuf {
+        self.dir.path().join(id.to_string())
+    }
+
+    fn alone(&self, id: u64) -> NodeOptions {
+        node_config(id, self.path(id), self.addresses[&id]).into()
+    }
+
+    fn joining(&self, id: u64) -> NodeOptions {
+        let all = self.addresses.values().map(|address| (*address).into());
+        self.alone(id).join(all).startup_wait(Duration::from_secs(3_600))
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
+    let machines = Machines::restored().await;
+    // As release 0.3.0 restores.
+    std::fs::remove_file(machines.path(2).join("LINEAGE")).unwrap();
+    let first = Member::start(machines.joining(1)).await;
+    let refused = first.with_deadline(Duration::from_millis(100)).put("early", "1").await;
+    assert!(matches!(refused, Err(Error::NoLeader | Error::NoAnswer { .. })), "{refused:?}");
+    let why = first.node.monitor().report().await.unwrap().node_info.unwrap().waits_for.unwrap();
+    assert!(why.contains("was restored") && why.contains(&machines.addresses[&2].to_string()), "{why}");
+
+    let mut second = Member::start(machines.joining(2)).await;
+    let votes = async |member: &Member| {
+        let members = member.node.monitor().report().await.ok().and_then(|report| report.members);
+        members.is_some_and(|members| {
+            members.members.iter().filter(|member| member.role == MemberRole::Voter).count() == 2
+        })
+    };
+    // On a machine that stalls, the start returns before the node has given way.
+    eventually("node 2 to vote", async || second.node.monitor().has_stopped() || votes(&second).await).await;
+    if second.node.monitor().has_stopped() {
+        assert!(matches!(second.node.stop_reason().await, Some(StopReason::GaveWay(_))));
+        drop(second);
+        second = Member::start(machines.joining(2)).await;
+        eventually("node 2 to vote", async || votes(&second).await).await;
+    }
+    second.put("after", "1").await.unwrap();
+    assert!(first.get("before").await.unwrap().is_some() && first.get("after").await.unwrap().is_some());
+    eventually("the copy to be deleted", async || !machines.path(2).join("damaged").exists()).await;
+}
+
+/// `LINEAGE` says nothing of the writes: only the log shows them.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_sibling_with_writes_is_fenced_and_keeps_them() {
+    let machines = Machines::restored().await;
+    for id in [1, 2] {
+        let alone = Member::start(machines.alone(id)).await;
+        alone.put("writer", id.to_string()).await.unwrap();
+        alone.node.crash();
+    }
+    let (first, second) =
+        tokio::join!(Member::start(machines.joining(1)), Member::start(machines.joining(2)));
+    let reason = finishes(second.node.stop_reason()).await;
+    assert!(
+        matches!(&reason, Some(StopReason::Fenced(why)) if why.contains("writes of its own")),
+        "{reason:?}"
+    );
+    assert_eq!(first.get("writer").await.unwrap().unwrap().value, "1");
+    drop(second);
+    assert_eq!(restore::look(&[machines.path(2)]).unwrap().pairs(), 2);
+}
