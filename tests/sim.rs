@@ -33,6 +33,8 @@ use raftmap_sim::setup::{Faults, Net, Sabotage, Setup};
 use raftmap_sim::shrink::Shrink;
 use raftmap_sim::world::{Event, Report, World};
 
+#[path = "sim/restore_tests.rs"]
+mod restore_tests;
 #[path = "sim/schedule_tests.rs"]
 mod schedule_tests;
 
@@ -40,6 +42,8 @@ mod schedule_tests;
 const ENOUGH: u64 = 200;
 /// The same for worlds with an operator.
 const OPERATORS: u64 = 80;
+/// The same for worlds with restores on every machine, and trials.
+const RESTORES: u64 = 16;
 
 #[test]
 fn random_worlds() {
@@ -93,6 +97,15 @@ fn operator_worlds() {
 #[test]
 fn address_worlds() {
     seeds("address_worlds", OPERATORS / 2, |seed| Setup::draw(64 * seed + 30)).print();
+}
+
+/// Every machine is restored, and trials run with a member's flags, amid other mistakes and faults.
+#[test]
+fn worlds_with_restores() {
+    let tally = seeds("worlds_with_restores", RESTORES, Setup::with_restores);
+    tally.print();
+    let usual = ["a trial kept a member's flags", "a restored copy was set aside for a sibling"];
+    assert!(tally.worlds < RESTORES || tally.missed(usual.into_iter()).next().is_none());
 }
 
 /// In order: a member's id goes to another machine before that member hears of its removal; the same with a member of version

@@ -67,6 +67,7 @@ impl World {
             assert!(self.nodes[at].excuse.is_given(), "node {} does not start: {error}", at + 1);
             return self.start_later(at);
         }
+        self.note_set_aside(at);
         let cut = Cut::Some(self.disks.number());
         let node = &self.nodes[at];
         self.trace.note(self.now, at, "starts", node.lives, 0);

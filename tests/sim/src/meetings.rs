@@ -7,7 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::node::membership::{Admission, Contact, PeerEvent};
+use raftmap::node::io::inbox::Lane;
+use raftmap::node::membership::{Admission, Awaits, Contact, PeerEvent};
 use raftmap::node::replica::Input;
 use raftmap::raft::membership::configuration::Address;
 use raftmap::storage::types::NodeId;
@@ -135,11 +136,20 @@ impl World {
                 self.lose_link(at, id);
             }
         }
+        let connected: Vec<usize> = self.meetings(at).links.values().map(|link| link.other).collect();
+        connected.into_iter().for_each(|other| self.report_answer(at, other));
         for dial in self.dials_due(at) {
             self.meetings(at).next_dial.insert(dial.target, Duration::MAX);
             self.dial(at, dial);
         }
         self.inside(at, LOOK_EVERY, Inner::Call);
+    }
+
+    /// Tells a restored node that waits for answers of one from the machine at `other`.
+    fn report_answer(&mut self, at: usize, other: usize) {
+        if self.admission(at).is_some_and(|admission| admission.awaits() != Awaits::Nothing) {
+            self.push(at, Input::Link(PeerEvent::Answered(address(other).into())));
+        }
     }
 
     fn meetings(&mut self, at: usize) -> &mut Meetings {
@@ -168,11 +178,13 @@ impl World {
                 }
             });
         let wanted_role = links.is_empty() || admission.seeks_peers();
-        let joined = admission.join_addresses().iter().filter_map(|address| address.socket()).map(place);
+        let joined = admission.addresses_to_seek().iter().filter_map(|address| address.socket()).map(place);
         let sought = joined.filter(|to| wanted_role && links.values().all(|link| link.other != *to));
         let sought = sought.map(|to| Dial { target: Target::Place(to), places: vec![to] });
-        let first =
-            |target| if matches!(target, Target::Place(_)) { life.born + SECOND } else { Duration::ZERO };
+        let is_patient = admission.awaits() == Awaits::Nothing;
+        let first = |target| {
+            if matches!(target, Target::Place(_)) && is_patient { life.born + SECOND } else { Duration::ZERO }
+        };
         let is_due =
             |dial: &Dial| next_dial.get(&dial.target).copied().unwrap_or(first(dial.target)) <= self.now;
         members.chain(sought).filter(is_due).collect()
@@ -202,11 +214,16 @@ impl World {
         let to = dial.places.remove(0);
         let is_needed = match dial.target {
             Target::Member(id) => self.link(from, id).is_none(),
-            Target::Place(_) => self.link(from, self.nodes[to].id()).is_none(),
+            Target::Place(_) => self.link(from, self.nodes[to].id()).is_none_or(|link| {
+                link.other != to && self.admission(from).is_some_and(|it| it.checks_every_address())
+            }),
         };
         let is_through = is_answered && self.answers(to) && self.nodes[from].id() != self.nodes[to].id();
         if !is_needed || is_through && self.shake_hands(from, to, dial.target) {
             dial.places.clear();
+        }
+        if is_answered && self.answers(to) && matches!(dial.target, Target::Place(_)) {
+            self.report_answer(from, to);
         }
         self.dial(from, dial);
     }
@@ -215,7 +232,8 @@ impl World {
     fn shake_hands(&mut self, from: usize, to: usize, target: Target) -> bool {
         let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
         let is_extended = !self.nodes[from].says_short_hello && !self.nodes[to].says_short_hello;
-        let is_wanted = !matches!(target, Target::Member(id) if id != theirs);
+        let is_wanted =
+            !matches!(target, Target::Member(id) if id != theirs) && self.link(from, theirs).is_none();
         let is_fixed = self.admission(to).is_some_and(|admission| !admission.members_may_change());
         if is_fixed && ours > theirs || !is_wanted && !is_extended {
             return false;
@@ -246,7 +264,9 @@ impl World {
     /// What the node at `of` says, in bytes, as the node at `at` takes it.
     fn contact(&mut self, at: usize, of: usize, dialled: Option<Address>, is_extended: bool) -> Contact {
         let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[at].id());
-        let bytes = if is_extended {
+        let bytes = if is_extended && dialled.is_none() {
+            speaker.calling_handshake(id, address(at)).encode()
+        } else if is_extended {
             speaker.handshake(id, address(at)).encode()
         } else {
             speaker.hello(id).encode()
@@ -266,6 +286,15 @@ impl World {
             self.trace.note(self.now, at, "refuses", other as u64, 0);
             self.push(at, Input::Link(PeerEvent::Refused(contact.clone(), refusal)));
             return false;
+        }
+        if let Some(life) = self.nodes[at]
+            .life
+            .as_ref()
+            .filter(|_| contact.dialled.is_some() && admission.checks_every_address())
+        {
+            // The next input or tick wakes the replica.
+            let dialled = Input::Link(PeerEvent::Dialled(contact.clone()));
+            life.inbox.push(Lane::Own, dialled).expect("it has no bound");
         }
         self.link(at, contact.id)
             .is_none_or(|standing| admission.displaces(&standing.contact, contact).is_ok())

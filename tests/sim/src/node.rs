@@ -87,6 +87,8 @@ pub struct Node {
     pub join: Vec<SocketAddr>,
     /// Its `--advertise`.
     pub advertise: Option<SocketAddr>,
+    /// Its `--startup-wait`.
+    pub startup_wait: Duration,
     /// Members that have confirmed a repair: its next run joins them.
     pub repaired_by: Vec<SocketAddr>,
     /// It says the hello of version 0.2.0, without the extension.
@@ -336,6 +338,7 @@ impl Node {
             wanted_role: WantedRole::Vote { replacing: None },
             join: Vec::new(),
             advertise: None,
+            startup_wait: Duration::ZERO,
             repaired_by: Vec::new(),
             says_short_hello: false,
             volume: Volume::default(),
@@ -417,9 +420,16 @@ impl Node {
         );
     }
 
+    /// These options, with its `--advertise`.
+    pub fn advertising(&self, options: NodeOptions) -> NodeOptions {
+        self.advertise.into_iter().fold(options, |options, address| options.advertise(address.into()))
+    }
+
     fn options(&self, config: NodeConfig) -> NodeOptions {
         let is_third = self.speaks == 2 && self.lives >= self.third_from && !self.says_short_hello;
-        let options = NodeOptions::of(config)
+        let options = self
+            .advertising(NodeOptions::of(config))
+            .startup_wait(self.startup_wait)
             .max_protocol(if is_third { 3 } else { self.speaks })
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
         let options = match self.wanted_role {
@@ -427,7 +437,6 @@ impl Node {
             WantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
             WantedRole::Vote { replacing: None } => options,
         };
-        let options = self.advertise.into_iter().fold(options, |options, at| options.advertise(at.into()));
         let options = if self.no_lead { options.no_lead() } else { options };
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }

@@ -236,6 +236,10 @@ impl Sabotage {
 impl Setup {
     /// Everything by the seed. One seed of four has an operator, one of eight has packs, and one of 64 wrong addresses.
     pub fn draw(seed: u64) -> Self {
+        // The lower seeds are those in which the known bugs are found.
+        if seed % 16 == 12 && seed > 1_600 {
+            return Self::with_restores(seed);
+        }
         if seed.is_multiple_of(4) {
             return Self::with_operator(seed);
         }

@@ -133,6 +133,7 @@ impl World {
         let must_serve = !cluster.is_excused
             && are_connected
             && !sound.iter().any(awaits_init)
+            && !sound.iter().any(|at| self.lists_restored_cluster(*at))
             && is_quorum(committed)
             && newest.all(|configuration| configuration.is_some_and(is_quorum));
         must_serve.then(|| {

@@ -52,6 +52,12 @@ pub struct Volume {
     pub is_copy: bool,
     pub is_damaged: bool,
     pub is_restored: bool,
+    /// It was restored on a machine that no member lists.
+    pub is_trial: bool,
+    /// Its node has stopped to set it aside, for a sibling that lists it.
+    pub has_given_way: bool,
+    /// The quarantined files are a restored copy without writes, with this parent.
+    pub gave_up: Option<Option<ClusterUuid>>,
     pub mounted: Duration,
 }
 
@@ -65,7 +71,7 @@ pub(super) struct Cluster {
     /// The newest configuration that was committed.
     pub(super) configuration: Option<(Index, std::sync::Arc<Configuration>)>,
     pub(super) parent: Option<ClusterUuid>,
-    is_restored: bool,
+    pub(super) is_restored: bool,
     init: Option<Init>,
     /// The machines that have held its log.
     places: BTreeSet<usize>,
@@ -382,6 +388,7 @@ impl World {
         let Ok(Answer::Written { index, .. }) = &response.body else { return };
         let Some(id) = id else { panic!("node {node} acknowledges a write before its cluster has an id") };
         self.check_not_fenced(at);
+        self.check_siblings(at, id);
         if self.cluster(id).acknowledged.is_empty() {
             self.check_first_write(id);
         }
@@ -419,8 +426,9 @@ impl World {
     pub fn note_deleted_quarantine(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let (had, has) = (node.volume.quarantined.take(), node.volume.cluster);
+        let parent = has.map(|id| self.ledger.clusters[&id].parent);
         assert!(
-            had.is_none() || had == has,
+            had.is_none() || had == has || node.volume.gave_up.take().is_some_and(|of| parent == Some(of)),
             "node {} of cluster {has:?} deletes the files of cluster {had:?}",
             node.id()
         );

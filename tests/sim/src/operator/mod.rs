@@ -8,6 +8,7 @@
 //! | `slips`    | what the operator does to machines and volumes                   |
 //! | `commands` | `init`, `restore`, and the script that replaces disks in turn    |
 //! | `addresses` | wrong addresses, and where clients may be sent                  |
+//! | `restores` | a restore on every machine, trials, and what must hold of them   |
 //! | `ledger`   | what each cluster has committed and acknowledged: safety         |
 //! | `stops`    | which node must stop, and which must not                         |
 //! | `ending`   | who must serve once the operator has gone home: liveness         |
@@ -16,6 +17,7 @@ mod addresses;
 mod commands;
 mod ending;
 mod ledger;
+mod restores;
 mod slips;
 mod stops;
 
@@ -25,6 +27,7 @@ use raftmap::Timing;
 
 pub use self::commands::Command;
 pub use self::ledger::{Ledger, Volume};
+pub use self::restores::Source;
 pub use self::slips::Slip;
 pub use self::stops::Run;
 use crate::dice::Dice;

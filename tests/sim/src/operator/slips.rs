@@ -58,9 +58,14 @@ pub enum Slip {
     GrowByPeers,
     /// A member is restarted with a wrong `--advertise`. It has worlds of its own, and is not among [`Slip::ALL`].
     Advertise,
+    /// `restore` is run on every machine.
+    RestoreEverywhere,
+    /// A backup is restored on a new machine, which is started with a member's flags.
+    Trial,
 }
 
 impl Slip {
+    /// What every operator may draw. [`Setup::with_restores`](crate::setup::Setup::with_restores) adds the others.
     pub const ALL: [Self; 16] = [
         Self::Empty,
         Self::Hide,
@@ -153,6 +158,8 @@ impl World {
             Slip::WipeAll => self.wipe_all(),
             Slip::GrowByPeers => self.grow_by_peers(),
             Slip::Advertise => self.edit_advertise(one),
+            Slip::RestoreEverywhere => self.restore_everywhere(one),
+            Slip::Trial => self.try_backup(one),
         }
     }
 
@@ -312,7 +319,7 @@ impl World {
     }
 
     /// A new machine with the command line of the one at `like`, which is not started. `None`: the world is full.
-    pub(super) fn new_machine(&mut self, like: usize) -> Option<usize> {
+    pub fn new_machine(&mut self, like: usize) -> Option<usize> {
         if self.nodes.len() >= PLACES_MAX {
             return None;
         }

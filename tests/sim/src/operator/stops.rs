@@ -10,6 +10,7 @@ use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
 
 use super::Volume;
+use super::restores::Met;
 use crate::life::Crash;
 use crate::setup::address;
 use crate::shadow::{Mark, Shadow};
@@ -35,6 +36,7 @@ pub struct Run {
     /// It was connected to a member whose configuration names directories, and has not had its turn since.
     hears_of_log: bool,
     refused_by: Option<RefusedCopy>,
+    pub(super) met: Met,
 }
 
 /// A voter has refused a copy, because it is connected to the original.
@@ -55,6 +57,8 @@ impl World {
         if !self.has_operator() {
             return;
         }
+        let has_dialled = contact.dialled.is_some();
+        self.note_met(at, other, has_dialled);
         let (node, peer) = (&self.nodes[at], &self.nodes[other]);
         let (Some(life), Some(theirs)) = (&node.life, &peer.life) else { return };
         let (raft, their_raft) = (life.replica.raft(), theirs.replica.raft());
@@ -66,9 +70,15 @@ impl World {
             && configuration.voters().chain(configuration.outgoing()).all(|voter| voter.id == node.id());
         let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
 
-        let lacks_founder = configuration
-            .disk_of(peer.id())
-            .is_some_and(|disk| disk == GONE || configuration.cluster_version.has_static_membership());
+        let is_at_a_voters = has_dialled
+            && configuration.voting().iter().any(|(id, voter)| {
+                let logged = voter.address.as_ref().and_then(|address| address.socket());
+                logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
+            });
+        let lacks_founder = is_at_a_voters
+            && configuration
+                .disk_of(peer.id())
+                .is_some_and(|disk| disk == GONE || configuration.cluster_version.has_static_membership());
         let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
         let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
         let has_writes = their_writes.is_some_and(|first| *first <= theirs.replica.map().applied_index());
@@ -79,12 +89,10 @@ impl World {
         let has_grown = their_raft.settled_configuration().voters().count() > 1
             && end(their_raft.configuration_positions()[1]) > end(raft.configuration_positions()[0]);
         let parent = self.cluster_of(other).and_then(|id| self.ledger.clusters.get(&id)?.parent);
-        let is_at_a_voters = configuration.voting().iter().any(|(id, voter)| {
-            let logged = voter.address.as_ref().and_then(|address| address.socket());
-            logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
-        });
-        let is_successor = is_at_a_voters
-            && parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
+        let is_child =
+            parent.or(peer.volume.parent).is_some_and(|parent| Some(parent) == self.cluster_of(at));
+        let is_successor = is_at_a_voters && is_child;
+        let is_other = is_other && !is_child;
 
         let reasons = [
             (
@@ -103,7 +111,7 @@ impl World {
         ];
         let must = reasons.into_iter().find(|(holds, _)| *holds).map(|(_, whom)| (whom, self.now));
         let state = raft.soft_state();
-        let may = !is_same && (lacks_founder || life.run.has_bootstrapped_alone && is_alone)
+        let may = !is_same && !is_child && (lacks_founder || life.run.has_bootstrapped_alone && is_alone)
             || is_successor && state.leader.is_none();
         let original = self
             .connected_to(other, node.id())
@@ -142,6 +150,7 @@ impl World {
         if !self.has_operator() {
             return;
         }
+        self.check_trial(at, other);
         let (node, peer) = (&self.nodes[at], &self.nodes[other]);
         let first = self
             .connected_to(at, peer.id())
@@ -214,7 +223,7 @@ impl World {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return };
         let (id, state) = (node.id(), life.replica.raft().soft_state());
-        let has_leader = state.leader.is_some();
+        let (has_leader, gives_way) = (state.leader.is_some(), why.contains("sets its copy aside"));
         let is_justified = if why.contains("This node is fenced") {
             let lacks_commit = why.contains("is committed, and node");
             let is_excused = self.is_excused(self.cluster_of(at))
@@ -229,12 +238,17 @@ impl World {
                 why.contains("is the only voter") && (node.volume.is_copy || self.is_stale(at));
             life.run.may_be_fenced
                 || is_rolled_back
+                || why.contains("was restored too") && self.has_met_sibling(at)
                 || life.run.met_successor_in.is_some_and(|term| !has_leader || term < state.term)
                 || lacks_commit && is_excused
         } else if why.contains("a stale copy, or has lost synced data") {
             self.trace.sometimes("a node was told that its disk has forgotten something");
             node.disk_id.is_some_and(|disk| self.ledger.forked.contains(&disk))
-        } else if why.contains("belongs to another cluster") || why.contains("bootstrapped another cluster") {
+        } else if gives_way {
+            self.has_met_sibling(at)
+        } else if why.contains("belongs to another cluster") {
+            !has_leader && life.run.met.has_dialled_another_cluster() || node.volume.cluster.is_none()
+        } else if why.contains("bootstrapped another cluster") {
             !has_leader || node.volume.cluster.is_none()
         } else {
             life.is_dismissed || node.excuse.covers(why)
@@ -242,6 +256,7 @@ impl World {
         assert!(is_justified, "a node stops without a reason: node {id}: {why}");
         self.admin_requests.story.push(format!("{:.2?} {} stops: {why:.90}", self.now, address(at)));
         let is_dismissed = life.is_dismissed;
+        self.nodes[at].volume.has_given_way |= gives_way;
         self.hang_up_on_all(at);
         self.crash(at, Crash::Kill);
         match is_dismissed {
@@ -299,7 +314,7 @@ impl World {
             let listed = Whereabouts { disk: configuration.disk_of(node.id()), address, cluster_id };
             let agrees =
                 configuration.cluster_version.has_dynamic_membership() && check_repair(found, listed).is_ok();
-            self.leads(*leader) && self.answers(*leader) && agrees
+            self.leads(*leader) && self.answers(*leader) && agrees && !self.nodes[*leader].volume.is_trial
         };
         let Some(leader) = (0..self.nodes.len()).find(confirms) else {
             return self.start_in(at, Duration::from_secs(1));
