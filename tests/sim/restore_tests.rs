@@ -24,6 +24,8 @@ fn production(seed: u64, layout: Layout) -> World {
     (setup.clocks, setup.syncs) = (vec![1_000; 3], vec![setup.syncs[0]; 3]);
     setup.offsets = vec![Duration::ZERO; 3];
     setup.operator.iter_mut().for_each(|operator| (operator.layout, operator.late_from) = (layout, 3));
+    // A snapshot would count as a write, and hide whether the entries do.
+    setup.max_raft_state = None;
     let mut world = World::new(setup);
     until_one_cluster(&mut world, &ALL);
     pass(&mut world, seconds(1));
@@ -57,6 +59,17 @@ fn until_one_cluster(world: &mut World, machines: &[usize]) -> ClusterUuid {
 fn stop_clients(world: &mut World) {
     world.clients.iter_mut().for_each(|client| client.stopped = true);
     pass(world, seconds(2));
+}
+
+/// The clients write for a while, and then no more.
+fn serve_clients(world: &mut World) {
+    for client in 0..world.clients.len() {
+        if std::mem::take(&mut world.clients[client].stopped) {
+            world.after(Duration::ZERO, Event::Issue(client));
+        }
+    }
+    pass(world, seconds(6));
+    stop_clients(world);
 }
 
 /// Restores one backup on all machines, and starts none.
@@ -122,7 +135,7 @@ fn of_two_siblings_with_writes_one_is_fenced() {
     send_operator_home(&mut world);
     for at in [1, 0] {
         start(&mut world, at);
-        pass(&mut world, seconds(6));
+        serve_clients(&mut world);
         world.crash(at, Crash::Kill);
     }
     [0, 1].into_iter().for_each(|at| world.start(at));
@@ -130,6 +143,30 @@ fn of_two_siblings_with_writes_one_is_fenced() {
     assert_eq!((is_fenced(&world, 0), is_fenced(&world, 1), count(&world, SET_ASIDE)), (false, true, 0));
     world.start(2);
     until_one_cluster(&mut world, &[0, 2]);
+}
+
+/// As when release 0.3.0, which does not know `LINEAGE`, has run in between.
+#[test]
+fn a_copy_that_was_written_to_after_it_gave_way_is_not_set_aside() {
+    let mut world = production(14, Layout::Init);
+    stop_clients(&mut world);
+    restore_everywhere(&mut world);
+    [0, 1].into_iter().for_each(|at| world.start(at));
+    let until = world.now + seconds(10);
+    while !world.nodes[1].volume.has_given_way {
+        assert!(world.step(until), "node 2 does not give way");
+    }
+    world.crash(0, Crash::Kill);
+    let path = world.nodes[1].dir().join("LINEAGE");
+    let (lineage, join) =
+        (world.nodes[1].disk.peek(&path).unwrap(), std::mem::take(&mut world.nodes[1].join));
+    let cluster = start(&mut world, 1);
+    serve_clients(&mut world);
+    world.crash(1, Crash::Kill);
+    world.nodes[1].disk.put(&path, lineage);
+    world.nodes[1].join = join;
+    [0, 1].into_iter().for_each(|at| world.start(at));
+    assert_eq!(until_one_cluster(&mut world, &[0, 1]), cluster);
 }
 
 #[test]

@@ -30,8 +30,6 @@ use crate::world::World;
 const SETTLED_WITHIN: Duration = Duration::from_secs(4);
 /// The longest time between two dials of an address that answers.
 const PAUSE_MAX: Duration = Duration::from_millis(1_500);
-/// A sibling that has acknowledged a write so lately goes on.
-const LATELY: Duration = Duration::from_millis(500);
 /// Where the source of a restore is.
 const SOURCE: &str = "/left";
 
@@ -48,8 +46,6 @@ pub(super) struct Met {
     dialled: BTreeMap<ClusterUuid, (Duration, Duration)>,
     /// The other clusters that have dialled it.
     callers: BTreeSet<ClusterUuid>,
-    /// When it last acknowledged a write.
-    acknowledged: Option<Duration>,
 }
 
 impl Met {
@@ -229,9 +225,8 @@ impl World {
     }
 
     /// A node of this cluster acknowledges a write.
-    pub(super) fn check_siblings(&mut self, at: usize, id: ClusterUuid) {
+    pub(super) fn check_siblings(&self, at: usize, id: ClusterUuid) {
         let now = self.now;
-        self.nodes[at].life.iter_mut().for_each(|life| life.run.met.acknowledged = Some(now));
         let node = &self.nodes[at];
         let Some(life) = node.life.as_ref().filter(|_| self.is_restored_alone(at)) else { return };
         let silent = self.listed_by(at).into_iter().find(|other| !life.run.met.places.contains(other));
@@ -247,16 +242,14 @@ impl World {
                 .get(&id)
                 .is_some_and(|(since, last)| now > *since + SETTLED_WITHIN && now < *last + PAUSE_MAX)
         };
-        for (other, theirs) in self.nodes.iter().filter_map(|node| Some((node, &node.life.as_ref()?.run.met)))
-        {
-            let Some(sibling) = other.volume.cluster.filter(|other| self.are_siblings(id, *other)) else {
-                continue;
-            };
+        for other in (0..self.nodes.len()).filter(|other| self.leads(*other) && self.answers(*other)) {
+            let other = &self.nodes[other];
+            let sibling = other.volume.cluster.filter(|other| self.are_siblings(id, *other));
+            let Some((sibling, theirs)) = sibling.zip(other.life.as_ref()) else { continue };
+            let serves = theirs.replica.membership().not_serving(theirs.replica.raft()).is_none();
             assert!(
-                !(has_dialled(&life.run.met, sibling)
-                    && has_dialled(theirs, id)
-                    && theirs.acknowledged.is_some_and(|then| now < then + LATELY)),
-                "two restored siblings both acknowledge writes: nodes {} and {}",
+                !(serves && has_dialled(&life.run.met, sibling) && has_dialled(&theirs.run.met, id)),
+                "two restored siblings both serve: nodes {} and {}",
                 node.id(),
                 other.id()
             );
