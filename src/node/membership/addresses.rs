@@ -307,12 +307,12 @@ impl Membership {
         let verdict = |address| self.verdict(Claim { id: member.id, address, runs });
         let is_usable = |address: &_| !matches!(verdict(*address), Verdict::Wrong(_));
         let listen = || self.addresses.listen.map(Address::from).filter(can_be_dialled);
+        let is_found_here =
+            || self.addresses.listen.is_none() || self.verdict(self.own_claim()) == Verdict::Confirmed;
         // A node that has moved may be a copy, whose clients must not find the originals.
         let has_moved = admission.has_moved();
         match runs {
-            Runs::Here if has_moved && self.check_own_address().is_ok() => {
-                Some(admission.own.process.address.clone())
-            }
+            Runs::Here if has_moved && is_found_here() => Some(admission.own.process.address.clone()),
             Runs::Here if has_moved => {
                 listed.filter(|at| verdict(at) == Verdict::Confirmed).cloned().or_else(listen)
             }

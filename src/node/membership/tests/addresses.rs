@@ -138,7 +138,7 @@ fn a_leader_records_its_own_address_unless_it_is_wrong() {
         node.answer(&new, at_new);
         node.answer(&address(1), at_listed);
         assert_eq!(node.membership.check_own_address().is_ok(), is_recorded, "{at_new:?} {at_listed:?}");
-        assert_eq!(node.gives(1) == Some(new.clone()), is_recorded);
+        assert_eq!(node.gives(1) == Some(new.clone()), at_new == Some((1, 1, A)));
     }
 }
 

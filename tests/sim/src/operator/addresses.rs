@@ -36,8 +36,9 @@ pub(super) struct Addresses {
     is_init_trusting: bool,
     /// Some `--peers` has wrong addresses, which the first configuration may take.
     has_wrong_peers: bool,
-    /// Wrong addresses that a sole member has recorded while nobody answered there.
-    recorded_alone: BTreeSet<(NodeId, SocketAddr)>,
+    /// Nodes that have recorded a wrong address as the sole member. While nobody answers there or at the next wrong one, such a
+    /// node looks like one that has moved behind NAT.
+    recorded_alone: BTreeSet<NodeId>,
     /// When each connection between members was first seen, by its number.
     connections: BTreeMap<u64, Duration>,
     /// When the clients were restarted, after the last mistake.
@@ -171,10 +172,10 @@ impl World {
             };
             let addresses = &mut self.ledger.addresses;
             if configuration.members.len() == 1 {
-                addresses.recorded_alone.insert((*id, wrong));
+                addresses.recorded_alone.insert(*id);
             }
             assert!(
-                addresses.has_wrong_peers || addresses.recorded_alone.contains(&(*id, wrong)),
+                addresses.has_wrong_peers || addresses.recorded_alone.contains(id),
                 "the configuration has node {id} at {wrong}, where it has never run"
             );
         }
@@ -216,13 +217,13 @@ impl World {
         let configuration = life.replica.raft().configuration();
         let recorded = configuration.member(id).and_then(|member| member.address.as_ref()?.socket());
         let is_listed = [recorded, life.line.0.get(&id.0).copied()].contains(&Some(given));
-        let (now, is_alone) = (self.now, configuration.members.len() == 1);
+        let now = self.now;
         let owner_id = self.nodes[owner].id();
         let connection = self.connection_number(at, owner_id).filter(|_| self.homes().contains(&owner));
         let met = connection.map(|number| *self.ledger.addresses.connections.entry(number).or_insert(now));
         let has_met_owner = owner == at || met.is_some_and(|met| met + HEARS_WITHIN < now);
         assert!(
-            (is_listed || is_alone) && !has_met_owner,
+            is_listed && !has_met_owner,
             "node {} tells a client that node {id} is at {given}, where it has never run",
             self.nodes[at].id()
         );
