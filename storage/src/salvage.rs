@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io;
+use std::panic::AssertUnwindSafe;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
@@ -39,8 +40,8 @@ pub struct Salvaged<F: Fs> {
     has_lost_end: bool,
     /// The segment that the last SEAL leads to, until it is found.
     sealed_to: Option<SegmentId>,
-    /// Why an entry that may be intact was not read.
-    failure: Option<OpenError>,
+    /// Why an entry that may be intact was not read. It is only stored and taken, so a panic leaves it whole.
+    failure: AssertUnwindSafe<Option<OpenError>>,
     kept: Vec<Entry>,
     /// Caches the segment from which the last entry was read.
     loaded: Option<(SegmentId, Seed, Vec<u8>)>,
@@ -95,7 +96,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
         next,
         has_lost_end: false,
         sealed_to: None,
-        failure: None,
+        failure: AssertUnwindSafe(None),
         kept,
         loaded,
         _lock: lock,
@@ -174,7 +175,7 @@ impl<F: Fs> Salvaged<F> {
         let at = self.places.get(&index)?.at?;
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
             let loaded = load(&self.fs, &self.dir, at.segment_id());
-            let (header, bytes) = loaded.map_err(|error| self.failure = Some(error)).ok()??;
+            let (header, bytes) = loaded.map_err(|error| *self.failure = Some(error)).ok()??;
             self.loaded = Some((at.segment_id(), Seed::new(&header), bytes));
         }
         let (_, seed, bytes) = self.loaded.as_ref()?;
