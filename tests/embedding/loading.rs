@@ -240,11 +240,10 @@ async fn an_unknown_outcome_stays_unknown_and_names_its_rows() {
     nodes[1].put("opens", "the session").await.unwrap();
     nodes.crash(2);
     let hasty = nodes[1].with_deadline(Duration::from_secs(1));
-    let failed = hasty.put_many([("key", "1"), ("key", "2"), ("", "refused")]).await.unwrap_err();
-    assert!(
-        matches!(failed.results[..], [Err(Error::Unknown(_)), Err(Error::NotSent), Err(Error::TooLarge(_))]),
-        "{failed:?}"
-    );
+    let failed = hasty.put_many([("key", "1"), ("key", "2")]).await.unwrap_err();
+    assert!(matches!(failed.results[..], [Err(Error::Unknown(_)), Err(Error::NotSent)]), "{failed:?}");
+    let failed = hasty.put_many([("another", "1"), ("", "refused")]).await.unwrap_err();
+    assert!(matches!(failed.results[..], [Err(Error::Unknown(_)), Err(Error::TooLarge(_))]), "{failed:?}");
     let too_long = "k".repeat(5_000);
     let failed = hasty.put_many([(&too_long[..], "refused"), ("other", "1")]).await.unwrap_err();
     assert!(matches!(failed.into(), Error::Unknown(_)), "a definite error hides an unknown outcome");

@@ -309,7 +309,7 @@ fn open_unless_given_way<F: Fs>(
         bootstrap: asked,
         wait_unit_ticks: options.wait_unit_ticks(),
         drawn_id: cluster_id,
-        startup_wait_ticks: ticks(options.startup_wait.max(2 * config.timing.election_max)),
+        startup_wait_ticks: ticks(options.startup_wait.max(config.timing.election_max.saturating_mul(2))),
     };
     // An empty log may catch up from a cluster with any limits.
     let limits = if waits { &Limits::WIDEST } else { map.limits() };
