@@ -60,11 +60,16 @@ pub(super) struct Exemption {
     freed: Vec<Vec<u8>>,
     /// It takes this many bytes of the headroom.
     in_headroom: u64,
+    /// Its conditions cannot be met, so it changes nothing.
+    is_futile: bool,
 }
 
 impl Accounting {
     /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
     pub(super) fn reserve(&mut self, index: Index, bytes: u64, exemption: Option<Exemption>) {
+        if exemption.as_ref().is_some_and(|exemption| exemption.is_futile) {
+            return;
+        }
         self.reservations.push_back((index, bytes));
         self.reserved += bytes;
         if let Some(exemption) = exemption {
@@ -137,6 +142,7 @@ impl Replica {
     }
 
     /// Whether this leader may propose a request that adds at most `bound` bytes. The request is needed only near the quota.
+    /// Log time must have been read for its entry.
     #[inline]
     pub(super) fn check_quota(
         &mut self,
@@ -158,10 +164,19 @@ impl Replica {
 
     #[cold]
     fn check_near_quota(&mut self, quota: u64, request: &Request) -> Result<Option<Exemption>, Refusal> {
+        let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
         let (used, growth, accounting) =
             (self.map.footprint(), self.map.growth(request), &mut self.accounting);
         let expected = used + accounting.reserved;
-        if growth.conditions == Conditions::Outdated || expected + growth.gross <= quota {
+        let is_futile = match growth.conditions {
+            Conditions::Met => false,
+            Conditions::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
+            Conditions::Outdated => true,
+        };
+        if is_futile {
+            return Ok(Some(Exemption { freed: Vec::new(), in_headroom: 0, is_futile }));
+        }
+        if expected + growth.gross <= quota {
             return Ok(None);
         }
         let wait = || {
@@ -175,15 +190,15 @@ impl Replica {
             return Ok(None);
         }
         if growth.net == 0 || expected + growth.net <= quota {
-            return Ok(Some(Exemption { freed: growth.freed, in_headroom: 0 }));
+            return Ok(Some(Exemption { freed: growth.freed, in_headroom: 0, is_futile }));
         }
         accounting.headroom.follow(used, expected, quota, accounting.automatic);
         let share = Share::of(request, &growth);
         let fits = |bytes| share.is_some_and(|share| accounting.headroom.fits(share, used, bytes));
         if fits(accounting.in_headroom + growth.net) {
-            return Ok(Some(Exemption { freed: growth.freed, in_headroom: growth.net }));
+            return Ok(Some(Exemption { freed: growth.freed, in_headroom: growth.net, is_futile }));
         }
-        if used + growth.net <= quota || fits(growth.net) {
+        if used + growth.net <= quota || fits(growth.net) || growth.conditions == Conditions::Unmet {
             return wait();
         }
         sometimes!("a write was refused for the quota");

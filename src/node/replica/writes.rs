@@ -108,18 +108,16 @@ impl Replica {
             return Ok(());
         }
         self.check_room()?;
-        let growth = request.growth_bound();
+        let (growth, at) = (request.growth_bound(), self.expiry.stamp(now));
         let exemption = self.check_quota(growth, || request.clone())?;
         let position = match &request {
             &kv::Request::Write { owner, write: Write { id, ref command } }
                 if command.check(self.map.limits()).is_ok() =>
             {
-                let at = self.expiry.stamp(now);
                 self.append_write(at, SpanWrite { owner, id, change: command.into() }, host)?
             }
             _ => {
                 self.propose_span(host);
-                let at = self.expiry.stamp(now);
                 let payload = self.encode(&Proposal { at, request })?;
                 self.find_place(payload.len(), host)?;
                 self.append_payload(payload)?

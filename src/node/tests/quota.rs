@@ -221,6 +221,22 @@ fn far_beyond_the_quota_a_transaction_that_does_not_grow_the_map_on_balance_is_t
 }
 
 #[test]
+fn a_large_write_whose_condition_fails_is_answered_at_the_quota_unless_an_earlier_write_may_meet_it() {
+    let mut writer = Writer::overfull(1);
+    let create = |key| Transaction::new().when(Condition::absent(key)).put(key, [0; 50_000]);
+    let (first, second) = (writer.committing(create("old/0")), writer.committing(create("old/1")));
+    writer.world.ask(writer.leader, first);
+    writer.world.call(writer.leader, second).expect("its client is to learn that the key exists");
+
+    let delete = writer.numbered(Command::Delete { key: "old/0".into() });
+    let after = writer.committing(create("old/0"));
+    writer.world.ask(writer.leader, delete);
+    assert_eq!(writer.world.call(writer.leader, after.clone()), Err(Refusal::Busy));
+    writer.world.run(5);
+    assert!(matches!(writer.world.call(writer.leader, after), Err(Refusal::AtQuota { .. })));
+}
+
+#[test]
 fn two_writes_never_count_on_the_same_freed_bytes() {
     let (mut writer, large) = (Writer::overfull(1), vec![0; 10_000]);
     let (used, rename) = (writer.used(), |from, to| Transaction::new().delete(from).put(to, &large));
