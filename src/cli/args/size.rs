@@ -25,7 +25,8 @@ pub(crate) fn parse_with_unit_below<const BYTES: u64>(text: &str) -> Result<u64,
     }
     if bytes < BYTES && !number.ends_with(char::is_alphabetic) {
         return Err(format!(
-            "`{text}` has no unit, and is very little as bytes: write {number}KiB, {number}MiB or {number}GiB"
+            "`{text}` has no unit, and is very little as bytes: write {number}KiB, {number}MiB or {number}GiB, or {number}B if \
+             bytes are meant"
         ));
     }
     Ok(bytes)

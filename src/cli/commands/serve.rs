@@ -121,13 +121,13 @@ pub(crate) struct Args {
     election_max: Option<Duration>,
     /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
     #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
-    limit_key: Option<u32>,
+    limit_key: Option<Fixed<u32>>,
     /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
     #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size::<64>)]
-    limit_value: Option<u32>,
+    limit_value: Option<Fixed<u32>>,
     /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
     #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
-    session_ttl: Option<Duration>,
+    session_ttl: Option<Fixed<Duration>>,
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
     #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 1 << 20 }>)]
     disk_quota: Option<u64>,
@@ -205,18 +205,36 @@ fn raise_file_limit() {
     }
 }
 
-fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<u32, String> {
-    let bytes = size::parse_with_unit_below::<UNIT_BELOW>(text)?;
-    u32::try_from(bytes).map_err(|_| format!("`{text}` is {bytes} bytes, more than {}", u32::MAX))
+/// A setting that is fixed at bootstrap.
+#[derive(Clone, Debug)]
+struct Fixed<T> {
+    value: T,
+    /// Why it is probably not what was meant.
+    doubt: Option<String>,
 }
 
-fn parse_session_ttl(text: &str) -> Result<Duration, String> {
-    match duration::parse_positive(text)? {
-        ttl if ttl < SESSION_TTL_MIN => Err(format!(
-            "`{text}` ends a session before its first write: at least {SESSION_TTL_MIN:?} is needed"
-        )),
-        ttl => Ok(ttl),
+impl<T: Copy> Fixed<T> {
+    /// Only a new data directory refuses a doubtful value: an existing one starts with no other.
+    fn for_directory(&self, flag: &str, dir: &Path) -> Result<T, Failure> {
+        match self.doubt.as_ref().filter(|_| !dir.join("NODE").exists()) {
+            Some(doubt) => Err(Failure::usage(format!("{flag}: {doubt}"))),
+            None => Ok(self.value),
+        }
     }
+}
+
+fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<Fixed<u32>, String> {
+    let bytes = size::parse(text)?;
+    let value =
+        u32::try_from(bytes).map_err(|_| format!("`{text}` is {bytes} bytes, more than {}", u32::MAX))?;
+    Ok(Fixed { value, doubt: size::parse_with_unit_below::<UNIT_BELOW>(text).err() })
+}
+
+fn parse_session_ttl(text: &str) -> Result<Fixed<Duration>, String> {
+    let value = duration::parse_positive(text)?;
+    let doubt =
+        format!("`{text}` ends a session before its first write: at least {SESSION_TTL_MIN:?} is needed");
+    Ok(Fixed { value, doubt: (value < SESSION_TTL_MIN).then_some(doubt) })
 }
 
 /// Warns of sizes that are valid as bytes, and are more often meant in a larger unit.
@@ -252,9 +270,14 @@ impl Args {
         config.timing.heartbeat = self.heartbeat.unwrap_or(config.timing.heartbeat);
         config.timing.election_min = self.election_min.unwrap_or(config.timing.election_min);
         config.timing.election_max = self.election_max.unwrap_or(config.timing.election_max);
-        config.limits.key_bytes = self.limit_key.unwrap_or(config.limits.key_bytes);
-        config.limits.value_bytes = self.limit_value.unwrap_or(config.limits.value_bytes);
-        if let Some(ttl) = self.session_ttl {
+        if let Some(bytes) = &self.limit_key {
+            config.limits.key_bytes = bytes.for_directory("--limit-key", &config.dir)?;
+        }
+        if let Some(bytes) = &self.limit_value {
+            config.limits.value_bytes = bytes.for_directory("--limit-value", &config.dir)?;
+        }
+        if let Some(ttl) = &self.session_ttl {
+            let ttl = ttl.for_directory("--session-ttl", &config.dir)?;
             config.limits.session_ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         }
         Ok(config)
@@ -534,6 +557,17 @@ mod tests {
         assert_eq!(config.timing.election_max, Duration::from_millis(200));
         assert_eq!((config.limits.key_bytes, config.limits.value_bytes), (1_024, 512 << 10));
         assert_eq!(config.limits.session_ttl_ms, 600_000);
+    }
+
+    #[test]
+    fn an_existing_directory_starts_with_the_small_limits_of_its_bootstrap() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let limits =
+            [parse_u32_size::<16>("12").expect("a size"), parse_u32_size::<16>("12B").expect("a size")];
+        let taken = || limits.each_ref().map(|limit| limit.for_directory("--limit-key", dir.path()).ok());
+        assert_eq!(taken(), [None, Some(12)]);
+        std::fs::write(dir.path().join("NODE"), "").expect("a file");
+        assert_eq!(taken(), [Some(12); 2]);
     }
 
     #[test]
