@@ -61,6 +61,8 @@ pub enum Kind {
 
 /// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
 const NEAR: usize = 4096;
+/// Bytes of a file's end in which an intact trailer is looked for: a tape or `dd conv=sync` pads a backup to a whole block.
+const PADDING_MAX: usize = 4 << 20;
 /// The shortest first line that is taken for base64, and not for a word.
 const BASE64_LINE_MIN: usize = 60;
 
@@ -136,10 +138,17 @@ impl Kind {
         let length = file.len()?;
         let mut head = vec![0; length.min(Self::HEAD as u64) as usize];
         read_exact_at(file, &mut head, 0)?;
-        let mut tail = vec![0; length.min(NEAR as u64) as usize];
-        let at = length - tail.len() as u64;
-        let ending =
-            read_exact_at(file, &mut tail, at).map_or(Ending::Absent, |()| Ending::of(&tail, length));
+        let tail = |bytes: usize| {
+            let mut tail = vec![0; length.min(bytes as u64) as usize];
+            let at = length - tail.len() as u64;
+            read_exact_at(file, &mut tail, at).map(|()| tail).unwrap_or_default()
+        };
+        let ending = match Ending::of(&tail(NEAR), length) {
+            Ending::Absent if head.starts_with(&snapshot::MAGIC) => {
+                Ending::before_padding(&tail(PADDING_MAX), length)
+            }
+            ending => ending,
+        };
         Ok(match (Self::of_head(&head), ending) {
             (Self::Backup, _) if snapshot::is_later(&head) => Self::Backup,
             (Self::Backup | Self::Text | Self::Unknown, Ending::Moved) => Self::AlteredBackup,
@@ -291,7 +300,9 @@ mod tests {
             assert_eq!(kind(sound[..at.max(8)].into()), Kind::Backup, "cut at {at}");
         }
         let inserted = [&sound[..75], b"\r", &sound[75..]].concat();
-        for altered in [inserted, sound.repeat(2), [&sound[..], b"done\n"].concat()] {
+        for altered in
+            [inserted, sound.repeat(2), [&sound[..], b"done\n"].concat(), [&sound[..], &[0; 10_240]].concat()]
+        {
             assert_eq!(kind(altered), Kind::AlteredBackup);
         }
     }

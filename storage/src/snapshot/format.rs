@@ -261,6 +261,16 @@ impl Ending {
             None => Self::Absent,
         }
     }
+
+    /// The same for a long `tail` that has no trailer near its end. Only an intact one at the place that it records counts: the
+    /// content may hold anything.
+    pub(crate) fn before_padding(tail: &[u8], length: u64) -> Self {
+        let is_trailer = |(after, bytes): (usize, &[u8])| {
+            bytes.starts_with(&TRAILER_MAGIC)
+                && decode_trailer(bytes).is_ok_and(|it| it.length == length - after as u64)
+        };
+        if tail.windows(TRAILER).rev().enumerate().any(is_trailer) { Self::Moved } else { Self::Absent }
+    }
 }
 
 /// Appends the CRC-32 of `bytes`.
