@@ -39,9 +39,7 @@ fn a_refused_pipe_writes_nothing() {
         import.args(node.reach()).stdin(fs::File::open(file(&node, "piped", text)).unwrap());
         Ended::of(import.output().unwrap())
     };
-    // More than a batch of each.
-    let without_end = (0..300).map(|at| format!("{}\n", json!({ "key": format!("k{at}"), "value": "v" })));
-    assert!(piped(without_end.collect(), &[]).code(2).stderr.contains("has no last line"));
+    // More than a batch.
     let keys = (1000..1300).map(|key| format!("{}\n", json!({ "key": key.to_string(), "mod_revision": 2 })));
     assert!(piped(keys.collect(), &["--partial"]).code(2).stderr.contains("--keys-only"));
     assert_eq!(node.call(&["export"]).code(0).text().lines().count(), 1);

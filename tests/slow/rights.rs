@@ -336,6 +336,7 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
     let cluster = cluster().await;
     let dir = cluster.dir.path();
     std::fs::write(dir.join("pairs.env"), "z=1\n").unwrap();
+    std::fs::write(dir.join("pairs.csv"), "key,value\napp/a,1\nz,1\n").unwrap();
     let as_client = |identity: &str, line: &str| run_as(&cluster, identity, line);
     let mapreduce = "mapreduce run --map cat --reduce cat --out out --servers SERVERS pairs.env";
     for (line, named) in [
@@ -344,6 +345,7 @@ async fn commands_name_the_key_that_was_refused_and_change_nothing() {
         ("get z", "reading the key \"z\""),
         ("export", "reading the whole range that starts at \"\""),
         ("import pairs.env", "\"z\""),
+        ("import pairs.csv", "line 3"),
         ("watch z", "\"z\""),
         ("lock z -- true", "\"z/"),
         (mapreduce, "\"mapreduce/"),

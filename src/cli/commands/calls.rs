@@ -48,9 +48,14 @@ impl Cluster {
         ConnectOptions { identity: self.identity.clone() }
     }
 
+    /// The rights in this identity's certificate, if it is restricted.
+    pub(crate) fn rights(&self) -> Option<Rights> {
+        identity::show(self.identity.as_deref()?).ok()?.name.role.rights()
+    }
+
     /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
     pub(crate) fn writable_key(&self) -> Vec<u8> {
-        let rights = self.identity.as_deref().and_then(|dir| identity::show(dir).ok()?.name.role.rights());
+        let rights = self.rights();
         let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
         shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
     }

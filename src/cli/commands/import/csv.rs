@@ -13,7 +13,7 @@ const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
 const ABOVE_HEADER_MAX: usize = 10;
 /// A column with a word that starts so changes what a pair means.
-const ESSENTIAL: [&str; 4] = ["ttl", "expir", "lease", "base64"];
+const ESSENTIAL: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
 
 /// What the user says about a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
@@ -143,6 +143,10 @@ fn is_header(cells: &[Cell], names: &[String; 2]) -> bool {
     names.iter().all(has)
 }
 
+fn is_rule(cell: &Cell) -> bool {
+    !cell.is_quoted && cell.text.chars().all(|char| " :-".contains(char))
+}
+
 fn ends_with_blank(cell: &Cell) -> bool {
     !cell.is_quoted && cell.text.ends_with([' ', '\t'])
 }
@@ -183,7 +187,11 @@ impl Columns {
         let others: Vec<usize> = (0..count).filter(|at| !used.contains(&Some(*at))).collect();
         let is_essential = |at: &&usize| {
             let mut words = names[**at].split(|char: char| !char.is_alphanumeric());
-            words.any(|word| ESSENTIAL.iter().any(|start| word.starts_with(start)))
+            words.any(|word| {
+                word == "for"
+                    || word.ends_with("ttl")
+                    || ESSENTIAL.iter().any(|start| word.starts_with(start))
+            })
         };
         if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.names_columns()) {
             return Err(format!(
@@ -275,7 +283,7 @@ pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> 
     }
 
     let (names, mut notes, mut columns) = (layout.names(), Vec::new(), None::<Columns>);
-    let mut first_blank = None;
+    let (mut first_blank, mut first_with_rows) = (None, None);
     while let Some(row) = rows.next_row()? {
         let (line, filled) = (row.line, row.cells.iter().filter(|cell| !cell.is_blank()).count());
         let at_line = |why: String| format!("line {line}: {why}");
@@ -296,7 +304,13 @@ pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> 
                     "is a header, where a pair should be: remove it; if it is a pair, import that one from JSON".into(),
                 ));
             }
+            Some(_) if delimiter == b'|' && row.cells.iter().all(is_rule) => {
+                return Err(at_line("is the rule of a Markdown table: save the table as CSV".into()));
+            }
             Some(columns) => {
+                let has_rows =
+                    |cell: &Cell| cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter));
+                first_with_rows = first_with_rows.or(row.cells.iter().any(has_rows).then_some(line));
                 first_blank = first_blank.or(columns.keeps_blank(&row).then_some(line));
                 sink(columns.pair(row).map_err(at_line)?)?;
             }
@@ -313,5 +327,8 @@ pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> 
     notes.extend(
         first_blank.map(|line| format!("blanks around a key or value are kept, first in line {line}")),
     );
+    notes.extend(first_with_rows.map(|line| {
+        format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray")
+    }));
     Ok(End { lines: rows.lines(), index: 0, notes })
 }

@@ -33,6 +33,11 @@ pub(super) fn begins(line: &str) -> bool {
     line.split_once('=').is_some_and(|(name, _)| !name.contains([',', ';', '|', '"', ':', '<']))
 }
 
+/// Whether all three readers take `line` for one assignment.
+pub(super) fn is_assignment(line: &str) -> bool {
+    assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| value(rest).is_ok()))
+}
+
 /// Returns the number of lines.
 pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
     let (mut lines, mut text) = (Lines::new(input), String::new());

@@ -21,7 +21,7 @@ pub(super) enum Format {
     Csv,
     /// KEY=VALUE lines, as Docker Compose, python-dotenv and Node's dotenv all read them
     Env,
-    /// Java's .properties, without escapes
+    /// Java's .properties
     Properties,
     /// One JSON object, whose members are the pairs
     Json,
@@ -86,7 +86,7 @@ impl Format {
                 return csv::read(input, &options.layout, sink).map_err(|why| format!("as CSV: {why}"));
             }
             Self::Properties => {
-                properties::read(input, sink).map_err(|why| format!("as Java properties: {why}"))?
+                return properties::read(input, sink).map_err(|why| format!("as Java properties: {why}"));
             }
             Self::Env => env::read(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?,
             Self::Json | Self::Etcd | Self::Consul => json::read(self, input, options, sink)?,
@@ -96,7 +96,12 @@ impl Format {
 
     /// The format of a file that starts with `head`: `given`, or else detected, with JSON lines as the default.
     pub(super) fn of(given: Option<Self>, name: &Path, head: &[u8]) -> Result<Self, String> {
-        match (unsupported::by_content(head), given) {
+        // A variable's name may begin like a signature, as `REDIS00_HOST` does.
+        let is_env = std::str::from_utf8(head).is_ok_and(|text| {
+            !text.contains('\0')
+                && text.lines().next().is_some_and(|line| env::is_assignment(line) && !line.ends_with('='))
+        });
+        match (unsupported::by_content(head).filter(|_| !is_env), given) {
             (Some(why), _) => Err(why),
             (None, Some(format)) => Ok(format),
             (None, None) => Ok(Self::detect(name, head)?),
@@ -128,9 +133,9 @@ impl Format {
             (Some('{'), _) if is_etcd => Self::Etcd,
             (Some('{'), _) => Self::Json,
             (Some('['), _) if other.is_none() => Self::Consul,
-            (_, Some(why)) => return Err(why),
-            _ if ends(&[".properties"]) => Self::Properties,
+            (_, Some(why)) if !env::is_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
+            _ if ends(&[".properties"]) => Self::Properties,
             _ if env::begins(first) && !csv::is_announced(text) => Self::Env,
             _ if csv::has_header(text) => Self::Csv,
             _ if other.is_none() && csv::begins(first) => Self::Csv,

@@ -40,8 +40,8 @@ const BYTES_AT_ONCE: usize = 4 << 20;
 const HELP: &str = "\
 FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
 keys are overwritten, and get new versions. The whole file is validated before the first put, so a file with an error, or with a \
-pair above the cluster's limits, changes nothing. A pipe goes through a temporary file for that; only with --partial are piped \
-JSON lines imported as they arrive.
+pair above the cluster's limits, changes nothing. Piped JSON lines are instead imported as they arrive; any other pipe \
+goes through a temporary file.
 
 Keys created by `insert`, and fencing tokens, contain log indexes. The import therefore advances this cluster's log past the \
 exporting cluster's, with no-op entries. If that would take more entries than --max-advance allows, it refuses keys created by \
@@ -196,28 +196,17 @@ impl Args {
 
     /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
     fn spool(&self, format: Format, head: &[u8], rest: &mut Text) -> Result<Option<File>, Failure> {
-        let can_stream = format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head));
-        if can_stream && self.partial {
+        if format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head)) {
             return Ok(None);
         }
-        let failed = |error: io::Error| {
-            let other = if can_stream { "; --partial imports the lines as they arrive" } else { "" };
+        let copy = tempfile::tempfile()
+            .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)));
+        copy.map_err(|error| {
             self.refused(format!(
-                "cannot be read into a temporary file in {}: {error}{other}",
+                "cannot be read into a temporary file in {}: {error}",
                 std::env::temp_dir().display()
             ))
-        };
-        match tempfile::tempfile() {
-            Ok(mut file) => io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)).map_err(failed),
-            // A container may have no writable directory.
-            Err(error) if can_stream => {
-                self.note(&format!(
-                    "is imported as it arrives, because no temporary file can be made: {error}"
-                ));
-                Ok(None)
-            }
-            Err(error) => Err(failed(error)),
-        }
+        })
     }
 
     /// Validates the whole input, then reopens it.
@@ -246,7 +235,7 @@ impl Args {
         };
         let (input, mut duplicates) = (again().map_err(unreadable)?, Duplicates::default());
         let checked = self.check(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
-        let (end, inserted) = checked.map_err(|why| self.refused(why))?;
+        let (end, inserted) = checked?;
         limits?;
         versions.check_reach(inserted).await?;
         end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
@@ -260,8 +249,9 @@ impl Args {
         input: impl BufRead,
         limits: &Limits,
         duplicates: &mut Duplicates,
-    ) -> Result<(End, Option<u64>), String> {
+    ) -> Result<(End, Option<u64>), Failure> {
         let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(Live::new()), None);
+        let (rights, mut exit) = (self.cluster.rights(), Exit::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
             let Pair { line, ref key, ref value, .. } = pair;
             progress.tell(|| format!("checking {unit} {line}"));
@@ -269,12 +259,18 @@ impl Args {
                 return Ok(());
             }
             duplicates.check(format, &pair)?;
+            if rights.as_ref().is_some_and(|rights| !rights.writable().any(|prefix| key.starts_with(prefix))) {
+                exit = Exit::NotDone;
+                let key = String::from_utf8_lossy(key);
+                return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
+            }
             inserted = inserted.max(inserted_at(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
-        })?;
+        });
+        let end = end.map_err(|why| self.refused(why).with_exit(exit))?;
         if self.from_line > end.lines + 1 {
-            Err(format!("has no {unit} {}", self.from_line))
+            Err(self.refused(format!("has no {unit} {}", self.from_line)))
         } else {
             Ok((end, inserted))
         }

@@ -1,18 +1,17 @@
-//! Java's `.properties` files, without their escapes. They look like `.env` files, but quotes, `#` and `$` are part of a value.
+//! Java's `.properties` files. They look like `.env` files, but quotes, `#` and `$` are part of a value.
 
 use std::io::BufRead;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::Sink;
+use super::formats::{End, Sink};
 use super::text::Lines;
 
 const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
 const SEPARATORS: [char; 2] = ['=', ':'];
 
-/// Returns the number of lines.
-pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
-    let (mut lines, mut text) = (Lines::new(input), String::new());
+pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<End, String> {
+    let (mut lines, mut text, mut first_unlike_env) = (Lines::new(input), String::new(), None);
     while let Some(line) = lines.start(&mut text)? {
         let text = text.trim_start_matches(BLANKS).trim_end_matches(['\r', '\n']);
         if text.contains(['\r', '\0', '\u{feff}']) {
@@ -23,18 +22,38 @@ pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<usize, String>
         if text.is_empty() || text.starts_with(['#', '!']) {
             continue;
         }
-        if text.contains('\\') {
-            return Err(format!(
-                "line {line}: has a backslash, and Java's escapes are not supported: write what it stands for, or import this \
-                 pair from CSV or JSON"
-            ));
-        }
-        let end = text.find(|char| BLANKS.contains(&char) || SEPARATORS.contains(&char));
+        let mut is_escaped = false;
+        let end = text.find(|char| {
+            let ends_key = !is_escaped && (BLANKS.contains(&char) || SEPARATORS.contains(&char));
+            is_escaped = !is_escaped && char == '\\';
+            ends_key
+        });
         let (key, rest) = text.split_at(end.unwrap_or(text.len()));
         let value = rest.trim_start_matches(BLANKS).strip_prefix(SEPARATORS);
         let value = value.ok_or_else(|| format!("line {line}: has no `=` or `:` after its first word"))?;
-        let value = value.trim_start_matches(BLANKS).into();
-        sink(Pair { line, key: key.into(), value, ttl: None, version: 0 })?;
+        let value = value.trim_start_matches(BLANKS);
+        if value.starts_with(['"', '\'']) || value.contains(" #") || value.ends_with(BLANKS) {
+            first_unlike_env.get_or_insert(line);
+        }
+        let (key, value) = unescaped(key).zip(unescaped(value)).ok_or_else(|| {
+            format!(
+                "line {line}: has a backslash that escapes no backslash, space, `=`, `:`, `#` or `!`: double it, write what it stands \
+                 for, or import this pair from CSV or JSON"
+            )
+        })?;
+        sink(Pair { line, key: key.into(), value: value.into(), ttl: None, version: 0 })?;
     }
-    Ok(lines.count())
+    let note = first_unlike_env.map(|line| {
+        format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
+    });
+    Ok(End { lines: lines.count(), index: 0, notes: note.into_iter().collect() })
+}
+
+/// `None` for any other escape: Java reads `C:\temp` with a tab, which its author hardly meant.
+fn unescaped(text: &str) -> Option<String> {
+    let (mut chars, mut plain) = (text.chars(), String::new());
+    while let Some(char) = chars.next() {
+        plain.push(if char == '\\' { chars.next().filter(|next| "\\ =:#!".contains(*next))? } else { char });
+    }
+    Some(plain)
 }

@@ -70,6 +70,7 @@ fn other_columns_are_left_out_with_a_note() {
         notes("key,value\na,\" 1\"\nb, 2\n"),
         "blanks around a key or value are kept, first in line 3"
     );
+    assert!(notes("key\tvalue\nmotto\t\"Be brief\nb\t2\ndisk\t5\"\n").contains("quoted cell in line 2"));
     assert_eq!(notes("sep=;\nkey;value;\n"), "");
 }
 
@@ -101,6 +102,10 @@ fn a_table_that_is_ambiguous_is_refused() {
     refuse("-", "name;role\nann;admin\n", "--key-column");
     refuse("a.csv", "a,1\nkey,value\n", "line 1: has several cells");
     refuse("-", "key,value,TTL\na,1,5\n", "the column `ttl` would be lost");
+    for column in ["for-ms", "for_s", "timeout_ms", "keyTtl"] {
+        refuse("-", format!("key,value,{column}\na,1,5\n"), "would be lost");
+    }
+    refuse("-", "|key|value|\n|---|---|\n|a|1|\n", "line 2: is the rule of a Markdown table");
     refuse("-", "key,value,key\n", "two columns");
     refuse("-", "key,value\na,1\nb,1,5\n", "line 3: has a cell outside");
     refuse("-", "key,value\na\n", "line 2: has no value");
@@ -197,8 +202,20 @@ fn a_line_that_the_three_read_differently_is_refused_with_advice_that_works() {
 fn properties_are_not_read_as_an_env_file() {
     let found = read("a.properties", "! c\ncolor = #f00 # red\nname: \"x\" ${y}\n", &Options::default());
     assert_eq!(found.as_deref(), Ok("color=#f00 # red|name=\"x\" ${y}"));
-    refuse("a.properties", "a=1\ndir=C:\\\\temp\n", "line 2: has a backslash");
+    let (pairs, notes) =
+        pairs_of("a.properties", b"a\\=b=C\\:\\\\My\\ App\nb=\"x\"\n", &Options::default()).unwrap();
+    assert_eq!((&pairs[0].key[..], &pairs[0].value[..]), (&b"a=b"[..], &b"C:\\My App"[..]));
+    assert!(notes[0].contains("first in line 2"), "{notes:?}");
+    refuse("a.properties", "a=1\ndir=C:\\temp\n", "line 2: has a backslash");
     refuse("a.properties", "just words\n", "line 1: has no `=`");
+}
+
+#[test]
+fn assignments_are_read_whatever_the_name_of_their_file_or_their_first_key() {
+    for name in ["a.ini", "a.yaml", "a.toml", ".env.properties"] {
+        assert_eq!(read(name, "A=1\nb = \"x\"\n", &Options::default()).as_deref(), Ok("A=1|b=x"), "{name}");
+    }
+    check("REDIS00_HOST=db\n", "REDIS00_HOST=db");
 }
 
 #[test]
@@ -218,7 +235,7 @@ fn other_files_are_named_for_what_they_are() {
         refuse(name, b"PAR1\x15\x04\xa0", "is binary");
         refuse(name, b"A\0=\x001\0", "UTF-16 without a byte order mark");
     }
-    refuse("a.toml", "a = \"C:\\new\"\n", "is TOML or INI");
+    refuse("a.toml", "a = \"C:\\temp\"\n", "is TOML or INI");
     refuse("-", "# c\n[server]\nport=1\n", "is TOML or INI");
     refuse("a.yml.gz", "- A=1\n", "is YAML");
     refuse("-", "url: http://a/?b=c\n", "is YAML");
