@@ -244,6 +244,13 @@ def outages(real: Real) -> list[Case]:
         ),
         ("a disk will be full in eight hours", [three(80).fill(480)], 65, "DiskFillsUp"),
         ("a disk will be full in half an hour", [three().fill(30)], 9, "DiskFullSoon!"),
+        (
+            "the disk of a large map will be full in 50 minutes",
+            [three(60).set([2], "disk_needed_bytes", 40 * GIB, 0).fill(50)],
+            32,
+            "DiskFullSoon! DiskFillsUp",
+        ),
+        ("a new member never gets its vote", [Story([real.members[0]], 80).set([1], "voters", 1)], 61, "SoleVoter"),
         ("a disk has no room for a snapshot", [three().set([2], "disk_free_bytes", 1e6, 0)], 1, "DiskLow"),
     ]
 

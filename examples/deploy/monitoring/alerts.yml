@@ -109,6 +109,16 @@ groups:
           summary: "One more failure stops cluster {{ $labels.cluster }}"
           description: "Restart or replace the voter that `raftmap status` shows as unreachable, full or behind."
 
+      # An hour leaves time to send a large map to the first new member.
+      - alert: RaftmapSoleVoter
+        expr: raftmap_voters == 1 and raftmap_expects_peers == 1 and raftmap_is_leader == 1
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} is the only voter, and has other nodes' addresses"
+          description: "Every write is on one disk only. `raftmap status` shows why the others do not vote."
+
       - alert: RaftmapMemberDown
         expr: up{job="raftmap"} == 0
         for: 5m
@@ -188,11 +198,14 @@ groups:
           summary: "The disk of {{ $labels.instance }} will be full within 12 hours"
           description: "Find what grows on it, or enlarge it."
 
-      # The second half leaves out the node's own snapshot.
+      # The rest leaves out the node's own snapshot, unless that takes nearly all the space.
       - alert: RaftmapDiskFullSoon
         expr: |
           predict_linear(raftmap_disk_free_bytes[3m], 3600) < 0
-            and -delta(raftmap_disk_free_bytes[10m]) > 1.5 * raftmap_disk_needed_bytes
+            and (
+              max_over_time(raftmap_disk_free_bytes[1h]) - raftmap_disk_free_bytes > 1.25 * raftmap_disk_needed_bytes
+                or raftmap_disk_free_bytes < 0.25 * raftmap_disk_needed_bytes
+            )
         for: 5m
         labels:
           severity: critical
