@@ -49,7 +49,8 @@ pub enum Error {
     },
     /// Servers responded, but this client found no leader in time. Retry later.
     #[error(
-        "no leader was found in time: the cluster is not bootstrapped yet (see `admin::init`), or too few of its voters are up"
+        "no leader was found in time: the cluster is not bootstrapped yet (see `admin::init`), too few of its voters are up, or a \
+         restored node still waits for the others"
     )]
     NoLeader,
     /// This client cannot connect to the leader. Check the leader's advertised address: clients must reach it too.

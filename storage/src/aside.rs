@@ -61,7 +61,7 @@ pub(crate) fn go_on<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
         clear(fs, &damaged)?;
         link_all(fs, &part, &damaged, &ours(fs, &part)?)?;
         remove_all(fs, dir, &[MARK.to_owned()])?;
-        tracing::warn!(to = %damaged.display(), "quarantined the files of a damaged log");
+        tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
     clear(fs, &part)
 }

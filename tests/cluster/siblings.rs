@@ -76,6 +76,27 @@ async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
     eventually("the copy to be deleted", async || !machines.path(2).join("damaged").exists()).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_node_does_not_serve_beside_another_with_its_id() {
+    let machines = Machines::restored().await;
+    let (first, twin) = (machines.addresses[&1], machines.addresses[&2]);
+    let options = NodeOptions::from(node_config(1, machines.path(3), twin));
+    let found = restore::look(&[machines.dir.path().join("map.backup")]).unwrap();
+    found.restore(&options, AcceptLostWrites).unwrap();
+    let serving = Member::start(machines.alone(1)).await;
+    serving.put("writer", "first").await.unwrap();
+
+    let second =
+        Member::start(options.join([first.into(), twin.into()]).startup_wait(Duration::from_secs(3_600)))
+            .await;
+    let names_twin = async || {
+        let why = second.node.monitor().report().await.unwrap().node_info.unwrap().waits_for;
+        why.is_some_and(|why| why.contains(&format!("the same id at {first};")))
+    };
+    eventually("the second node to name the first", names_twin).await;
+    assert!(second.with_deadline(Duration::from_millis(100)).put("writer", "second").await.is_err());
+}
+
 /// `LINEAGE` says nothing of the writes: only the log shows them.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sibling_with_writes_is_fenced_and_keeps_them() {

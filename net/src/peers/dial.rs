@@ -79,7 +79,9 @@ pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>, mut pause: Dura
                 stream::close(&connection, CloseCode::Refused, &full);
             }
         }
-        if heard.answer && !heard.silence {
+        if heard.own_id && !heard.silence {
+            addresses.iter().for_each(|address| shared.handler.answered_with_own_id(address));
+        } else if heard.answer && !heard.silence {
             addresses.iter().for_each(|address| shared.handler.answered(address));
         }
     }
@@ -90,6 +92,8 @@ pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>, mut pause: Dura
 struct Heard {
     /// A node has answered at one.
     answer: bool,
+    /// A node with this node's id has.
+    own_id: bool,
     /// A node may be at one that has not answered, or was not tried.
     silence: bool,
 }
@@ -97,9 +101,10 @@ struct Heard {
 impl Heard {
     fn note(&mut self, error: &DialError) {
         match error {
-            DialError::Itself
-            | DialError::Connected
-            | DialError::Greet(GreetError::Refused(_) | GreetError::RefusedThere(_)) => self.answer = true,
+            DialError::Itself => self.own_id = true,
+            DialError::Connected | DialError::Greet(GreetError::Refused(_) | GreetError::RefusedThere(_)) => {
+                self.answer = true
+            }
             // This node cannot send to that address at all.
             DialError::OutOfReach(_) | DialError::Connect(_) => {}
             DialError::Handshake(_)

@@ -72,6 +72,10 @@ pub trait PeerHandler: Send + Sync + 'static {
     /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
     fn answered(&self, _address: &str) {}
 
+    /// In place of [`answered`](Self::answered), if the node there has this node's id. No hello was exchanged, so it may be another
+    /// process. Must not block.
+    fn answered_with_own_id(&self, _address: &str) {}
+
     /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
     /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {

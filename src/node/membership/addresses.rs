@@ -140,6 +140,7 @@ impl Membership {
 
     /// A probe has ended.
     pub fn probed(&mut self, address: Address, responder: Responder, host: &mut impl Host) {
+        self.note_probed(&address, &responder);
         let probe = self.addresses.probe(address);
         probe.misses =
             if matches!(responder, Responder::Nobody(_)) { probe.misses.saturating_add(1) } else { 0 };

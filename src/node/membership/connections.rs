@@ -30,6 +30,8 @@ pub enum PeerEvent {
     Dialled(Contact),
     /// Somebody has answered at this address after `--join`. The event for its handshake, if there was one, came before.
     Answered(Address),
+    /// A node with this node's own id has answered at this address after `--join`.
+    AnsweredWithOwnId(Address),
     /// The connection to this peer has ended.
     Disconnected(NodeId),
     /// A connected peer has sent a note.
@@ -53,6 +55,7 @@ impl Membership {
         match event {
             PeerEvent::Dialled(contact) => self.note_dialled(&contact, host),
             PeerEvent::Answered(address) => self.note_answer(&address),
+            PeerEvent::AnsweredWithOwnId(address) => self.note_own_id(address, host),
             PeerEvent::Connected(contact) => self.connected(contact, raft, host),
             PeerEvent::Refused(contact, refusal) => self.refused(&contact, refusal, host),
             PeerEvent::Disconnected(id) if self.admission.connected(id).is_some() => {

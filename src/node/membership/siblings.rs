@@ -10,8 +10,12 @@
 //! | the same, from an older source                       | is fenced                        | is fenced      |
 //! | a sibling that outranks it, and does not dial it     | waits                            | waits          |
 //! | a sibling of version 0.3.0, which tells no rank      | waits                            | waits          |
+//! | a sibling that has served, and does not dial it      | waits                            | waits          |
 //! | any other sibling                                    | waits for that one to give way   | serves         |
 //! | another restored cluster, which has dialled it       | waits                            | serves         |
+//!
+//! A node that waits for a sibling which has served goes on waiting when that one is down, until its own restart: the sibling may
+//! have acknowledged writes. Nodes with one id exchange no handshake, so a probe tells them apart, and the later one waits.
 //!
 //! No member dials a trial. So a trial has no effect on them, and is never drawn into their cluster.
 
@@ -21,6 +25,7 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Entry, NodeId};
 
+use super::addresses::Responder;
 use super::admission::Admission;
 use super::files::{NotStored, StateFile};
 use super::lineage::{self, Lineage, recency};
@@ -59,6 +64,10 @@ pub(super) struct Siblings {
     wait: u64,
     /// The addresses that have not answered in this run.
     unanswered: BTreeSet<Address>,
+    /// The addresses at which a node of another cluster has this node's id. No wait ends for these.
+    twins: BTreeSet<Address>,
+    /// The addresses at which this node's id has answered, while they are probed.
+    probed: BTreeSet<Address>,
     /// The restored nodes that this node has dialled lately.
     dialled: BTreeMap<(Address, NodeId), Sighting>,
     /// The restored clusters that have dialled this node lately: at which tick first, and at which last.
@@ -77,6 +86,15 @@ struct Sighting {
     account: Option<Account>,
     socket: SocketAddr,
     at: u64,
+    /// Its cluster was dialling this node then, or has since.
+    has_called: bool,
+}
+
+impl Sighting {
+    /// Whether it is of a sibling that may have acknowledged writes.
+    fn has_served(&self) -> bool {
+        self.is_sibling && self.account.is_none_or(|account| account.has_served && account.speaks_for_cluster)
+    }
 }
 
 /// The consequence of a sighting for this node, the mildest first.
@@ -101,6 +119,8 @@ impl Siblings {
             unanswered,
             dialled: BTreeMap::new(),
             callers: BTreeMap::new(),
+            twins: BTreeSet::new(),
+            probed: BTreeSet::new(),
             waits_for: None,
             stores_from: 0,
         }
@@ -116,6 +136,10 @@ fn verdict(own: (Account, NodeId), peer: NodeId, sighting: &Sighting, is_mutual:
     let Some(theirs) = sighting.account else { return Some(Verdict::Defer) };
     let rank = |(it, id): (Account, NodeId)| (it.progress, it.base.map(recency), it.has_served, Reverse(id));
     if rank((theirs, peer)) < rank(own) {
+        // It takes this node for a trial, and will not give way.
+        if sighting.has_served() && !sighting.has_called {
+            return Some(Verdict::Defer);
+        }
         return (!has_writes).then_some(Verdict::Outlast);
     }
     // What is left of an earlier restore may have lost its quorum too.
@@ -202,11 +226,17 @@ impl Membership {
         match contact.dialled.clone() {
             Some(address) if siblings.dialled.len() < REMEMBERED_MAX => {
                 let (is_sibling, account) = (self.admission.is_sibling(contact), contact.hello().account());
-                let sighting = Sighting { cluster, is_sibling, account, socket: contact.socket, at };
+                let has_called = siblings.callers.contains_key(&cluster);
+                let sighting =
+                    Sighting { cluster, is_sibling, account, socket: contact.socket, at, has_called };
                 siblings.dialled.insert((address, contact.id), sighting);
             }
             None if siblings.callers.len() < REMEMBERED_MAX => {
-                siblings.callers.entry(cluster).or_insert((at, at)).1 = at
+                siblings.callers.entry(cluster).or_insert((at, at)).1 = at;
+                siblings
+                    .dialled
+                    .values_mut()
+                    .for_each(|sighting| sighting.has_called |= sighting.cluster == cluster);
             }
             Some(_) | None => {}
         }
@@ -215,6 +245,30 @@ impl Membership {
     /// Somebody has answered at this address.
     pub(super) fn note_answer(&mut self, address: &Address) {
         self.siblings.unanswered.remove(address);
+        self.siblings.twins.remove(address);
+    }
+
+    /// This node's id has answered at this address: the node itself, or another with the same command line.
+    pub(super) fn note_own_id(&mut self, address: Address, host: &mut impl Host) {
+        let siblings = &mut self.siblings;
+        if (siblings.unanswered.contains(&address) || siblings.twins.contains(&address))
+            && siblings.probed.insert(address.clone())
+        {
+            host.probe(address);
+        }
+    }
+
+    /// A probe has ended.
+    pub(super) fn note_probed(&mut self, address: &Address, responder: &Responder) {
+        let was_asked = self.siblings.probed.remove(address);
+        let (Responder::Node { cluster_id, .. }, true) = (responder, was_asked) else { return };
+        // A trial finds the cluster that it was restored from.
+        let ours = &self.admission.log.newest;
+        let is_twin = cluster_id.is_some() && ![ours.cluster_id(), ours.parent_id()].contains(cluster_id);
+        self.note_answer(address);
+        if is_twin && self.admission.awaits != Awaits::Nothing {
+            self.siblings.twins.insert(address.clone());
+        }
     }
 
     /// A member of a restored cluster learns the base from its peers, so that any of them can tell it to a late sibling.
@@ -249,8 +303,12 @@ impl Membership {
         if self.admission.is_unwritten() && self.admission.lineage.is_some_and(is_changed) {
             self.set_written();
         }
+        let own = self.admission.account().map(|account| (account, self.admission.incarnation().id));
         let (now, Siblings { wait, dialled, callers, .. }) = (self.now, &mut self.siblings);
-        dialled.retain(|_, sighting| now < sighting.at + SIBLING_LASTS.max(*wait));
+        dialled.retain(|(_, id), sighting| {
+            let defers = |own| verdict(own, *id, sighting, false) == Some(Verdict::Defer);
+            now < sighting.at + SIBLING_LASTS.max(*wait) || sighting.has_served() && own.is_some_and(defers)
+        });
         callers.retain(|_, (_, last)| now < *last + SIBLING_LASTS);
         // A grown cluster dials only so that a late sibling learns that it is listed.
         let is_called = !callers.is_empty();
@@ -318,8 +376,8 @@ impl Membership {
             Some((Verdict::Defer, whom)) => (
                 Awaits::Sibling,
                 Some(format!(
-                    "node {own} was restored, and does not serve: {whom}; if this lasts, stop the one that is not wanted, and start \
-                     it with a new data directory and `NodeOptions::join`; start a trial without the members' addresses"
+                    "node {own} was restored, and does not serve: {whom}; if this lasts, stop the one that is not wanted, restart \
+                     the other, and start the first with a new data directory and `NodeOptions::join`; start a trial without the members' addresses"
                 )),
             ),
             Some((_, whom)) => (
@@ -329,12 +387,21 @@ impl Membership {
                      other's address in `NodeOptions::join`"
                 )),
             ),
+            None if !self.siblings.twins.is_empty() => {
+                let twins: Vec<&str> = self.siblings.twins.iter().map(Address::as_str).collect();
+                let words = format!(
+                    "node {own} was restored, and does not serve: a node of another cluster has the same id at {}; keep one of them, \
+                     and start the others with their own ids, new data directories and `NodeOptions::join`",
+                    twins.join(", ")
+                );
+                (Awaits::Sibling, Some(words))
+            }
             None if self.siblings.unanswered.is_empty() => (Awaits::Nothing, None),
             None => {
                 let silent: Vec<&str> = self.siblings.unanswered.iter().map(Address::as_str).collect();
                 let words = format!(
                     "node {own} was restored, and looks for other restored nodes: it serves after an answer from {}, or once \
-                     `NodeOptions::startup_wait` has elapsed",
+                     its startup wait is over",
                     silent.join(", ")
                 );
                 (Awaits::Answers, Some(words))
@@ -371,7 +438,7 @@ impl Membership {
             }
             (Verdict::KeepNewer, _) => {
                 format!(
-                    "node {own} was restored from a newer source, and has writes that the other cluster lacks"
+                    "node {own} was restored from a newer source, and may have writes that the other cluster lacks"
                 )
             }
             (Verdict::KeepWrites | Verdict::Outlast | Verdict::Defer, _) => {

@@ -65,6 +65,12 @@ impl<F: Fs> PeerHandler for PeerInput<F> {
         }
     }
 
+    fn answered_with_own_id(&self, address: &str) {
+        if let Some(address) = address.parse().ok().filter(|_| self.admission().awaits() != Awaits::Nothing) {
+            self.report(PeerEvent::AnsweredWithOwnId(address));
+        }
+    }
+
     fn members_may_change(&self) -> bool {
         self.admission().members_may_change()
     }

@@ -137,7 +137,7 @@ fn a_copy_is_set_aside_only_if_nothing_is_lost_with_it() {
 }
 
 #[test]
-fn a_sibling_of_version_0_3_is_waited_for_until_it_is_gone() {
+fn a_sibling_of_version_0_3_is_waited_for_also_while_it_is_down() {
     let mut node = leading(&restored(1, 5));
     let mut said = leading(&restored(2, 5)).admission().handshake(NodeId(1), address(1).socket().unwrap());
     said.hello.bootstrap = [0; 32];
@@ -145,10 +145,27 @@ fn a_sibling_of_version_0_3_is_waited_for_until_it_is_gone() {
     for dialled in [None, Some(address(2))] {
         node.judge(Contact { dialled, ..node.contact(said.clone()) }).unwrap_err();
     }
-    node.tick(499);
+    node.tick(1_000);
     assert_eq!(outcome(&node), Waits);
-    node.tick(1);
-    assert_eq!(outcome(&node), Serves);
+}
+
+#[test]
+fn a_sibling_that_has_served_and_lists_nobody_is_waited_for_also_while_it_is_down() {
+    let served = |plan| changed(plan, |lineage| lineage.has_served = true);
+    let (serving, newer) = (served(written(restored(1, 5))), served(written(restored(2, 6))));
+    // The last one has called, and is expected to be fenced.
+    for (ours, calls, expected) in
+        [(&restored(2, 5), false, Waits), (&newer, false, Waits), (&newer, true, Serves)]
+    {
+        let (mut node, other) = (leading(ours), leading(&serving));
+        assert!(node.dial(&other).is_some() && (!calls || node.meet(&other).is_some()));
+        node.tick(1_000);
+        assert_eq!(outcome(&node), expected);
+    }
+    let mut node = leading(&restored(2, 5));
+    assert!(node.dial(&leading(&restored(1, 5))).is_some());
+    node.tick(1_000);
+    assert_eq!(outcome(&node), Serves, "one that has never served is forgotten");
 }
 
 #[test]
