@@ -223,14 +223,6 @@ impl Membership {
         }
     }
 
-    /// Fences this node if, while it had a leader, it recently met a cluster that was restored from its own.
-    pub(super) fn lost_leader(&mut self, host: &mut impl Host) {
-        let successor = self.admission.peers.iter().find(|(_, peer)| peer.is_refused_for(Cause::Successor));
-        if let Some(words) = successor.map(|(id, _)| self.admission.superseded_by(id)) {
-            self.fence(&words, host);
-        }
-    }
-
     /// Forgets refusals that no handshake has renewed: the peer may be gone.
     pub(super) fn forget_refusals(&mut self) {
         let is_over =

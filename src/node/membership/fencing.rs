@@ -14,7 +14,7 @@ use crate::raft::membership::configuration::GONE;
 use crate::wire::hello::DiskMark;
 
 impl Admission {
-    /// Refuses a handshake that fences this node, now or once it has no leader.
+    /// Refuses a handshake that fences this node, or would if it had no leader.
     pub(super) fn check_fencing(&self, contact: &Contact) -> Result<(), Refusal> {
         let (own, peer) = (self.own.hello.node, contact.id);
         if self.is_successor(contact) {
@@ -45,7 +45,7 @@ impl Admission {
     }
 
     /// Why this node is fenced for a member of the cluster that was restored from its own.
-    pub(super) fn superseded_by(&self, peer: NodeId) -> String {
+    fn superseded_by(&self, peer: NodeId) -> String {
         let own = self.own.hello.node;
         format!(
             "the cluster of node {own} was restored, and node {peer} of the restored cluster answers at a voter's address; to join \

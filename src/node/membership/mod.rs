@@ -402,16 +402,12 @@ impl Membership {
         // A member that has just started learns only now that it must not replicate to an older release.
         let is_raised =
             view.settled.cluster_version.has_spans() && !before.settled.cluster_version.has_spans();
-        let has_lost_leader = before.has_leader && !view.has_leader;
         if !before.is_like(&view) {
             self.admission_mut().log = view;
         }
         let recorded = self.record.as_ref().and_then(|record| record.id);
         if let Some(id) = self.cluster_id().filter(|id| recorded != Some(*id)) {
             self.update_record(host, |record| (record.id, record.id_entry) = (Some(id), None));
-        }
-        if has_lost_leader {
-            self.lost_leader(host);
         }
         let stood_back = self.stands_back;
         if self.is_unpublished {

@@ -87,18 +87,15 @@ fn a_member_without_a_leader_is_fenced_by_its_clusters_successor_at_a_voters_add
 }
 
 #[test]
-fn a_member_with_a_leader_is_fenced_only_if_it_loses_that_while_the_successor_is_there() {
-    for (ticks_since, is_fenced) in [(1_000, true), (2_000, false)] {
-        let mut node = Plan::level_2(1, named(A, THREE)).start();
-        node.follow(3);
-        assert_eq!(node.dial(&restored(A).start()), Some(Cause::Successor));
-        assert_eq!(node.meet(&restored(A).start()), REFUSED);
-        node.tick(ticks_since);
-        assert!(!node.is_fenced() && node.logged(2).is_some());
-        node.lose_leader();
-        assert_eq!(node.is_fenced(), is_fenced, "{ticks_since} ticks later");
-        assert!(node.membership.fault().is_none_or(|fault| fault.to_string().contains("was restored")));
-    }
+fn a_member_is_fenced_only_by_a_successor_that_it_dials_while_it_has_no_leader() {
+    let mut node = Plan::level_2(1, named(A, THREE)).start();
+    node.follow(3);
+    assert_eq!(node.dial(&restored(A).start()), Some(Cause::Successor));
+    assert!(!node.is_fenced() && node.logged(2).is_some());
+    node.lose_leader();
+    assert!(!node.is_fenced(), "it may have been a trial that has ended");
+    assert_eq!(node.dial(&restored(A).start()), Some(Cause::Successor));
+    assert!(node.is_fenced());
 }
 
 #[test]
