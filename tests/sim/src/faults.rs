@@ -193,9 +193,15 @@ impl World {
     }
 
     fn bad_link(&mut self) {
-        let nodes = self.nodes.len();
-        let from = self.nemesis.place(nodes);
-        let to = (from + self.nemesis.between(1, nodes as u64 - 1) as usize) % nodes;
+        // An operator leaves many machines unused, and their links carry nothing.
+        let running: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].life.is_some()).collect();
+        let ends =
+            if self.has_operator() && running.len() > 1 { running } else { (0..self.nodes.len()).collect() };
+        let first = self.nemesis.place(ends.len());
+        let (from, to) = (
+            ends[first],
+            ends[(first + self.nemesis.between(1, ends.len() as u64 - 1) as usize) % ends.len()],
+        );
         let by = self.nemesis.time(Duration::from_millis(20), Duration::from_secs(2));
         let loss = self.nemesis.pick(&[0, 0, 300, 700]);
         let doubled = self.nemesis.pick(&[0, 0, 500]);
