@@ -56,7 +56,9 @@ async fn runs_that_never_close_stay_small_too() {
     let dir = tempfile::tempdir().unwrap();
     for run in 0..30 {
         let node = Node::open(dir.path()).await.unwrap();
-        assert!(bytes(dir.path()) <= 2 * SMALL, "run {run}: {} bytes", bytes(dir.path()));
+        // Two segments and a snapshot, and perhaps a spare that is being created.
+        let has = bytes(dir.path());
+        assert!(has <= 3 * SMALL, "run {run}: {has} bytes");
         node.put("key", [run; 10_000]).await.unwrap();
         node.crash();
     }

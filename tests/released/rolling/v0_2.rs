@@ -112,11 +112,10 @@ async fn a_restricted_certificate_gets_nothing_from_releases_before_0_3() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_release_refuses_a_directory_as_soon_as_its_cluster_version_is_raised() {
-    for (version, old) in [("2", V0_1), ("3", V0_2)] {
-        let mut cluster = Cluster::start(&["--max-protocol", version]).await;
+    for (version, old) in [(2, V0_1), (3, V0_2)] {
+        let mut cluster = Cluster::start(&["--max-protocol", &version.to_string()]).await;
         let status = async || call(&cluster, &Program::current(), &["status", "--json"]).json();
-        let is_raised =
-            |node: &serde_json::Value| node["counters"]["raft_cluster_version"].to_string() == version;
+        let is_raised = |node: &serde_json::Value| node["counters"]["raft_cluster_version"] == version;
         let all_raised =
             async || status().await["nodes"].as_array().is_some_and(|all| all.iter().all(is_raised));
         eventually("the cluster version", all_raised).await;
