@@ -1,18 +1,24 @@
 //! Keeps older releases out of a data directory from the moment when it records a cluster version that they do not support.
 //!
-//! Storage does that for version 2 by itself, because the first configuration has that version. For version 3 the directory is
+//! Storage does that for version 2 by itself, because the first configuration has that version. For later ones the directory is
 //! upgraded before the configuration is durable: in an entry, or in a snapshot that the log is about to refer to. Every open
 //! catches up on it, because release 0.3.0 waited for the first span.
 
-use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::{DirGuard, Format};
 
+use crate::raft::Version;
 use crate::raft::membership::configuration::Configuration;
 
-/// Whether this entry is a configuration of cluster version 3 or later.
-pub(super) fn announces_spans(payload: &[u8]) -> bool {
-    Configuration::decode(payload).is_ok_and(|configuration| configuration.cluster_version.has_spans())
+/// The format that a cluster version needs, if it is later than what storage sees to.
+fn needed_by(version: Version) -> Option<Format> {
+    if version >= Version::V4 { Some(Format::Fourth) } else { version.has_spans().then_some(Format::Spans) }
+}
+
+/// The format that this entry needs, if it is a configuration.
+pub(super) fn announced_by(payload: &[u8]) -> Format {
+    Configuration::decode(payload).ok().and_then(|it| needed_by(it.cluster_version)).unwrap_or(Format::First)
 }
 
 /// Upgrades the directory to the format that `configuration` needs.
@@ -20,7 +26,7 @@ pub(super) fn require<F: Fs>(
     directory: Option<&DirGuard<F>>,
     configuration: &Configuration,
 ) -> Result<(), SnapshotError> {
-    directory.filter(|_| configuration.cluster_version.has_spans()).map_or(Ok(()), DirGuard::expect_spans)
+    directory.zip(needed_by(configuration.cluster_version)).map_or(Ok(()), |(it, format)| it.require(format))
 }
 
 #[cfg(test)]
@@ -37,7 +43,6 @@ mod tests {
     use crate::node::snapshot::jobs;
     use crate::node::snapshot::receive::Arrivals;
     use crate::node::start::open::{self, Opened};
-    use crate::raft::Version;
     use crate::raft::membership::configuration::{Member, Role};
     use crate::wire::peer::Announcement;
 
@@ -65,7 +70,7 @@ mod tests {
     fn the_format_is_raised_before_the_entry_is_written_and_at_the_next_open() {
         let fs = ModelFs::new(1);
         let (mut wal, mut before) = (open(&fs).wal, Vec::new());
-        for version in [Version::V2, Version::V3] {
+        for version in [Version::V2, Version::V3, Version::V4] {
             before = fs.peek(Path::new(NODE)).unwrap();
             let payload = at(version, wal.disk_id()).encode().unwrap();
             let entries = vec![Entry::new(Position::new(version.0.into(), 1), payload)];
@@ -74,16 +79,16 @@ mod tests {
             open::settle(&mut wal).unwrap();
         }
         drop(wal);
-        // As release 0.3.0 leaves it.
+        // As a full disk leaves it, and release 0.3.0 at version 3.
         fs.put(Path::new(NODE), before);
         drop(open(&fs));
-        assert_eq!(format(&fs), 3);
+        assert_eq!(format(&fs), 4);
     }
 
     /// A restore writes its snapshot in the same way.
     #[test]
     fn a_snapshot_raises_the_format_of_its_writer_and_its_receiver() {
-        for version in [Version::V2, Version::V3] {
+        for version in [Version::V2, Version::V3, Version::V4] {
             let (writer, receiver, dir) = (ModelFs::new(1), ModelFs::new(2), Path::new(DIR));
             let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);
             let (mut map, configuration) =

@@ -219,8 +219,9 @@ impl NodeOptions {
         Self { memory: Some(bytes), ..self }
     }
 
-    /// The newest protocol version that this node uses. While one member is limited to 1 or 2, all can be downgraded to release
-    /// 0.1.0 or 0.2.0. Membership changes need 2 on every member, and concurrent writes share log entries with 3.
+    /// The newest protocol version that this node uses. While one member is limited to 1, 2 or 3, all can be downgraded to
+    /// release 0.1.0, 0.2.0 or 0.3.0. Membership changes need 2 on every member. Concurrent writes share log entries with 3, and
+    /// concurrent transactions with 4.
     #[must_use]
     pub fn max_protocol(self, protocol: u32) -> Self {
         Self { max_protocol: Version(protocol), ..self }
@@ -325,8 +326,8 @@ mod tests {
     #[test]
     fn every_option_is_checked_against_its_neighbours() {
         assert!(options().validate().is_ok());
-        refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 3");
-        refuse(options().max_protocol(4), "protocol 4");
+        refuse(options().max_protocol(0), "protocol 0 is not supported: use 1 to 4");
+        refuse(options().max_protocol(5), "protocol 5");
         refuse(options().memory(0), "0 bytes is below the minimum of 16 MiB");
         refuse(options().memory(4_096), "4096 bytes");
         assert!(options().memory(16 << 20).validate().is_ok());

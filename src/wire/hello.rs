@@ -19,9 +19,11 @@ const BEGUN: u64 = 1;
 const ORIGIN: u64 = 0x000F_FFFE;
 /// The bits in [`Hello::features`] that distinguish two runs with the same boot counter.
 const MARK: u64 = 0xFFF0_0000;
-/// The end of [`Hello::terms`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
+/// Part of [`Hello::terms`] if the sender does not keep leadership. No bit of `features` is free, and releases up to 0.3.0
 /// refuse a longer handshake, but only print this text.
 const NO_LEAD: &str = "; keeps no leadership";
+/// The end of [`Hello::terms`] if the sender supports protocol 4. Release 0.3.0 claims any cluster version that it finds in its log.
+const READS_4: &str = "; reads version 4";
 /// Maximum size of a hello in bytes.
 pub(super) const HELLO_MAX: usize = 64 * 1024;
 
@@ -90,9 +92,11 @@ impl Hello {
         let cluster_version = settled.cluster_version;
         let begun = if newest.members.is_empty() { 0 } else { BEGUN };
         let origin = settled.cluster_id().map_or(0, mark_of);
+        let protocol_max = self.protocol_max.max(cluster_version);
         Self {
+            terms: [self.settings(), if protocol_max >= Version::V4 { READS_4 } else { "" }].concat(),
             protocol_min: self.protocol_min.max(cluster_version),
-            protocol_max: self.protocol_max.max(cluster_version),
+            protocol_max,
             features: self.features & !(BEGUN | ORIGIN) | begun | origin,
             ..self
         }
@@ -115,7 +119,17 @@ impl Hello {
 
     /// Whether the sender has announced that it does not keep leadership. Releases up to 0.3.0 never do.
     pub fn has_no_lead(&self) -> bool {
-        self.terms.ends_with(NO_LEAD)
+        self.settings().ends_with(NO_LEAD)
+    }
+
+    /// Whether the sender can read a log of cluster version 4, whatever its `protocol_max` claims.
+    pub fn reads_version_4(&self) -> bool {
+        self.terms.ends_with(READS_4)
+    }
+
+    /// The part of [`terms`](Self::terms) that is for people.
+    pub fn settings(&self) -> &str {
+        self.terms.strip_suffix(READS_4).unwrap_or(&self.terms)
     }
 
     /// Whether both hellos come from the same process: same disk id, boot counter and mark.
@@ -210,6 +224,15 @@ mod tests {
         change(&mut theirs);
         let refusal = hello().check(&theirs, NodeId(2)).expect_err("it differs");
         assert!(words.iter().all(|word| refusal.contains(word)), "{refusal}");
+    }
+
+    #[test]
+    fn protocol_4_is_confirmed_by_this_text() {
+        let log = Configuration::first(&[].into());
+        let of = |protocol_max| Hello { protocol_max, ..hello().with_no_lead(true) }.of_log(&log, &log);
+        assert_eq!(of(Version::V4).terms, "nodes 1 2; keeps no leadership; reads version 4");
+        assert!(of(Version::V4).has_no_lead() && of(Version::V4).reads_version_4());
+        assert!(!of(Version::V3).reads_version_4());
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub struct Members {
     /// The leader, as far as that member knows.
     pub leader: Option<u64>,
     /// What the cluster offers to clients. At 1 the membership is fixed and there are no transactions: upgrade the members first.
-    /// It is 2 at cluster versions 2 and 3; the counter `raft_cluster_version` tells those apart.
+    /// It is 2 at cluster version 2 and later; the counter `raft_cluster_version` tells those apart.
     #[doc(alias("cluster_version"))]
     pub level: u16,
     /// The restore epoch: how many times the cluster was restored from a copy.

@@ -73,7 +73,7 @@ pub use error::{ADVICE, Damage, OpenError, ReadError, StoreError};
 pub use foreign::{foreign_file, has_log};
 pub use kind::Kind;
 pub use lsn::Lsn;
-pub use node_file::{Identity, disk_of, identity_of};
+pub use node_file::{Format, Identity, disk_of, identity_of};
 pub use options::{Options, segment_bytes};
 pub use recover::{Recovered, open, open_keeping};
 pub use salvage::{Piece, Salvaged, salvage};

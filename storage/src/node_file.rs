@@ -4,7 +4,7 @@
 //! | offset | bytes | field          | note                        |
 //! |--------|-------|----------------|-----------------------------|
 //! | 0      | 8     | magic          | `RAFTNODE`                  |
-//! | 8      | 4     | format version | 1 to 3                      |
+//! | 8      | 4     | format version | 1 to 4                      |
 //! | 12     | 4     | reserved       | 0                           |
 //! | 16     | 16    | disk id        | random, drawn with the file |
 //! | 32     | 16    | cluster id     |                             |
@@ -24,17 +24,20 @@ pub(crate) const NAME: &str = "NODE";
 const LEN: usize = 64;
 const MAGIC: [u8; 8] = *b"RAFTNODE";
 const FIRST: u32 = Format::First as u32;
-const LATEST: u32 = Format::Spans as u32;
+const LATEST: u32 = Format::Fourth as u32;
 
 /// The format versions of a data directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Format {
+#[non_exhaustive]
+pub enum Format {
     /// Every release reads it.
     First = 1,
     /// The log holds `keep` entries (see `open_keeping`), or a snapshot holds a configuration.
     Configurations = 2,
     /// The log holds entries that span several indexes, or may get them at any time.
     Spans = 3,
+    /// The log or a snapshot may hold contents that release 0.3.0 of raftmap cannot apply.
+    Fourth = 4,
 }
 
 /// The cluster and node that a data directory belongs to.
@@ -186,15 +189,15 @@ mod tests {
             bad[bit / 8] ^= 1 << (bit % 8);
             assert!(NodeFile::decode(&bad, Path::new("NODE")).is_err(), "bit {bit}");
         }
-        for (format, byte) in [(Format::Configurations, 2), (Format::Spans, 3)] {
+        for (format, byte) in [(Format::Configurations, 2), (Format::Spans, 3), (Format::Fourth, 4)] {
             let later = NodeFile { version: format as u32, ..node };
             assert_eq!(later.encode()[8..12], [byte, 0, 0, 0]);
             assert_eq!(NodeFile::decode(&later.encode(), Path::new("NODE")).unwrap(), later);
         }
-        let unknown = NodeFile { version: 4, ..node }.encode();
+        let unknown = NodeFile { version: 5, ..node }.encode();
         let refused = NodeFile::decode(&unknown, Path::new("NODE")).unwrap_err().to_string();
         assert!(
-            refused.contains("version 4, this program reads 3; use the program that wrote it"),
+            refused.contains("version 5, this program reads 4; use the program that wrote it"),
             "{refused}"
         );
     }

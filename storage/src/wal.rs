@@ -66,8 +66,8 @@ pub struct Wal<F: Fs> {
     reclaiming: Option<Reclaiming>,
     /// The first payload byte of entries that require [`Format::Configurations`].
     keep: Option<u8>,
-    /// Which of those entries require [`Format::Spans`].
-    announces_spans: fn(&[u8]) -> bool,
+    /// The format that one of those entries announces.
+    announced_by: fn(&[u8]) -> Format,
     /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
     format: Format,
     disk: DiskId,
@@ -179,12 +179,12 @@ impl<F: Fs> DirGuard<F> {
         node_file::still_of(&self.fs, &self.dir, self.disk).map(|_| ())
     }
 
-    /// Upgrades the directory to format version 3 now, as [`Wal::expect_spans_after`] does before an entry.
+    /// Upgrades the directory to at least `format` now, as [`Wal::require_formats`] does before an entry.
     ///
     /// # Errors
     /// The disk has failed, or the directory was replaced.
-    pub fn expect_spans(&self) -> Result<(), SnapshotError> {
-        node_file::raise(&self.fs, &self.dir, self.disk, Format::Spans)
+    pub fn require(&self, format: Format) -> Result<(), SnapshotError> {
+        node_file::raise(&self.fs, &self.dir, self.disk, format)
             .map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
@@ -241,7 +241,7 @@ impl<F: Fs> Wal<F> {
             growth: None,
             reclaiming: None,
             keep: from.keep,
-            announces_spans: |_| false,
+            announced_by: |_| Format::First,
             format: Format::First,
             disk: from.disk,
             latch: Latch::default(),
@@ -292,7 +292,7 @@ impl<F: Fs> Wal<F> {
         if (self.queue.span_of)(payload) > 1 {
             Format::Spans
         } else if self.keep.is_some_and(|keep| payload.first() == Some(&keep)) {
-            if (self.announces_spans)(payload) { Format::Spans } else { Format::Configurations }
+            (self.announced_by)(payload).max(Format::Configurations)
         } else {
             Format::First
         }
@@ -304,10 +304,10 @@ impl<F: Fs> Wal<F> {
         self.queue.span_of = span_of;
     }
 
-    /// Upgrades the directory to format version 3 already before a kept entry (see [`open_keeping`](crate::open_keeping)) for which
-    /// `announces_spans` is true, so that no earlier reader runs on a log that is about to get spans.
-    pub fn expect_spans_after(&mut self, announces_spans: fn(&[u8]) -> bool) {
-        self.announces_spans = announces_spans;
+    /// Before a kept entry (see [`open_keeping`](crate::open_keeping)) is written, upgrades the directory to the format that
+    /// `announced_by` gives for it, so that no earlier reader runs on a log that is about to get entries of that format.
+    pub fn require_formats(&mut self, announced_by: fn(&[u8]) -> Format) {
+        self.announced_by = announced_by;
     }
 
     /// Raises the payload limit to `payload_max` bytes, at most 256 MiB; never lowers it. New segments fit such a payload.

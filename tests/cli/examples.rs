@@ -81,7 +81,7 @@ fn changes_are_printed_and_reads_are_chosen() {
     assert_eq!(told, ["put\tw/a\tone\\ttwo", "delete\tw/a", "put\tw/b\t", "expire\tw/b"]);
     let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).code(0).json();
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
-    assert!(map.call(&["status"]).text().contains("cluster version 3; the only voter may not fail"));
+    assert!(map.call(&["status"]).text().contains("cluster version 4; the only voter may not fail"));
     for op in ["add", "transfer", "follow", "lock"] {
         // The exit code depends on whether an operation ended within that second: see tests/timed.
         let measured = map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"]).json();

@@ -371,9 +371,9 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
     let mut cluster = Cluster::prepare(2, &[]);
     cluster.spawn_all().await;
     cluster.clerk().add("at level 2", 1).await.unwrap();
-    let has_version_3 =
-        async || cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["cluster_version"] == 3;
-    eventually("cluster version 3", has_version_3).await;
+    let has_version_4 =
+        async || cluster.call_at(&[1], TIMEOUT, &["status", "--json"]).json()["cluster_version"] == 4;
+    eventually("cluster version 4", has_version_4).await;
     cluster.kill(2);
     fs::remove_dir_all(cluster.node_dir(2)).unwrap();
     cluster.spawn(2);
@@ -385,8 +385,8 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
     let shown = |at: usize| {
         ["seat", "level", "speaks", "boot"].map(|field| status["nodes"][at][field].to_string()).join(" ")
     };
-    assert_eq!([shown(0), shown(1)], [r#""voter" 2 3 1"#, r#""waiting" null 3 1"#]);
-    assert_eq!(status["cluster_version"], 3);
+    assert_eq!([shown(0), shown(1)], [r#""voter" 2 4 1"#, r#""waiting" null 4 1"#]);
+    assert_eq!(status["cluster_version"], 4);
 }
 
 /// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.

@@ -255,11 +255,14 @@ impl Admission {
                 contact.id
             )));
         }
-        // Release 0.2.0 claims any cluster version that it finds in its log.
-        if self.log.settled.cluster_version.has_spans() && contact.extension().is_none() {
+        // Releases 0.2.0 and 0.3.0 claim any cluster version that they find in their logs.
+        let version = self.log.settled.cluster_version;
+        if version.has_spans() && contact.extension().is_none()
+            || version.has_transactions_in_spans() && !theirs.reads_version_4()
+        {
             return Err(Cause::Incompatible.because(format!(
-                "this cluster has cluster version {}, for which node {} is too old: upgrade it",
-                self.log.settled.cluster_version, contact.id
+                "this cluster has cluster version {version}, for which node {} is too old: upgrade it",
+                contact.id
             )));
         }
         match (self.is_same_cluster(contact), self.log.cluster_id.zip(contact.handshake.cluster_id())) {

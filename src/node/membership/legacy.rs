@@ -31,7 +31,8 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
         (None, None) if ours.bootstrap != theirs.bootstrap && !only_joins(ours) && !only_joins(theirs) => {
             return Err(Cause::Incompatible.because(format!(
                 "the nodes were started with different bootstrap settings: ours {}; node {peer}'s {}",
-                ours.terms, theirs.terms
+                ours.settings(),
+                theirs.settings()
             )));
         }
         // A member that joins later may be started with other settings than the cluster was bootstrapped with.

@@ -400,8 +400,8 @@ impl Membership {
         let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
             != (view.cluster_id, view.has_begun(), view.awaits_leader);
         // A member that has just started learns only now that it must not replicate to an older release.
-        let is_raised =
-            view.settled.cluster_version.has_spans() && !before.settled.cluster_version.has_spans();
+        let is_raised = view.settled.cluster_version.has_spans()
+            && view.settled.cluster_version > before.settled.cluster_version;
         if !before.is_like(&view) {
             self.admission_mut().log = view;
         }

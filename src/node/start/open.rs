@@ -221,7 +221,7 @@ fn open_unless_given_way<F: Fs>(
         wal.grow_to(sizes.log)?;
     }
     wal.allow_spans(entry::span);
-    wal.expect_spans_after(format::announces_spans);
+    wal.require_formats(format::announced_by);
     // The log never frees more than twice its bound at once, and a bound that follows the map has no fixed size.
     let log_bytes_max = config.max_raft_state.map_or(0, |bound| bound.saturating_mul(2));
     wal.recycle_segments(if options.log_growth == LogGrowth::Fixed { log_bytes_max } else { u64::MAX });

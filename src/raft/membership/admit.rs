@@ -211,7 +211,7 @@ impl Leader {
             return Err(AdminError::Older { ids: older });
         }
         let mut next = core.configuration().clone();
-        next.cluster_version = if self.all_support_spans(core) { Version::V3 } else { Version::V2 };
+        next.cluster_version = self.version_of_all(core).unwrap_or(Version::V2);
         for (id, member) in &mut next.members {
             let disk = self.first_disk(core, *id);
             let gone = || is_lost(id).then_some(GONE);

@@ -137,18 +137,25 @@ impl Leader {
             && core.met.get(&id).is_some_and(|met| met.max_protocol >= version && is_final(met.since))
     }
 
-    /// Whether all members support cluster version 3 for good, also those without a vote. `init` must have added its members.
-    pub(super) fn all_support_spans(&self, core: &Core) -> bool {
-        let at_once = core.bootstrapped_with.has_spans();
-        core.initial_voters.is_empty()
-            && core.configuration().named().all(|(id, _)| self.supports(core, *id, Version::V3, at_once))
+    /// The newest cluster version from 3 on that all members support for good, also those without a vote, if the cluster lacks it.
+    /// `init` must have added its members.
+    pub(super) fn version_of_all(&self, core: &Core) -> Option<Version> {
+        let is_of_all = |version: &Version| {
+            let at_once = core.bootstrapped_with >= *version;
+            core.configuration().named().all(|(id, _)| self.supports(core, *id, *version, at_once))
+        };
+        let least = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
+        (least..=Version::NEWEST.0)
+            .rev()
+            .map(Version)
+            .find(is_of_all)
+            .filter(|_| core.initial_voters.is_empty())
     }
 
-    /// The newest configuration at cluster version 3, once the upgrade to it is final.
+    /// The newest configuration at a later cluster version, once the upgrade to it is final.
     fn with_next_version(&self, core: &Core) -> Option<Configuration> {
-        let configuration = core.configuration();
-        let is_due = !configuration.cluster_version.has_spans() && self.all_support_spans(core);
-        is_due.then(|| Configuration { cluster_version: Version::V3, ..configuration.clone() })
+        let cluster_version = self.version_of_all(core)?;
+        Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }
 
     /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;

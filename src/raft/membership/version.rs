@@ -16,10 +16,12 @@ impl Version {
     pub const V1: Self = Self(1);
     /// Release 0.2.0.
     pub const V2: Self = Self(2);
-    /// Releases 0.3.0 and later.
+    /// Release 0.3.0.
     pub const V3: Self = Self(3);
+    /// Releases 0.4.0 and later.
+    pub const V4: Self = Self(4);
     /// The newest version that this build supports.
-    pub const NEWEST: Self = Self::V3;
+    pub const NEWEST: Self = Self::V4;
 
     /// Whether the bootstrap entry is the only configuration: it names node ids, and no data directories.
     pub fn has_static_membership(self) -> bool {
@@ -41,7 +43,12 @@ impl Version {
         self >= Self::V3
     }
 
-    /// [`Members::level`](crate::Members::level). Released programs wait for it to equal 2, and version 3 adds nothing for them.
+    /// Whether a span may hold transactions.
+    pub fn has_transactions_in_spans(self) -> bool {
+        self >= Self::V4
+    }
+
+    /// [`Members::level`](crate::Members::level). Released programs wait for it to equal 2, and later versions add nothing for them.
     pub fn level(self) -> u16 {
         self.min(Self::V2).short()
     }

@@ -20,9 +20,9 @@ fn run(cluster: &mut Cluster, ticks: u64) {
     }
 }
 
-/// Three members that have a leader. The third supports protocols up to `third`, the others 3.
+/// Three members that have a leader. The third supports protocols up to `third`, the others that or 3.
 fn three(third: Version) -> Cluster {
-    let max_protocol = |id: NodeId| if id.0 == 3 { third } else { Version::V3 };
+    let max_protocol = |id: NodeId| if id.0 == 3 { third } else { third.max(Version::V3) };
     let mut cluster = Cluster::new(3, |id| Config { max_protocol: max_protocol(id), ..config(id) });
     cluster.ids().into_iter().for_each(|id| cluster.connect(id));
     run(&mut cluster, 100);
@@ -71,6 +71,24 @@ fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
     let raft = leader(&mut cluster);
     assert_eq!(raft.configuration().cluster_version, Version::V3);
     assert_eq!(raft.admin_request(&join), Err(AdminError::Older { ids: vec![NodeId(4)] }));
+}
+
+#[test]
+fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
+    let probation = config(NodeId(1)).probation();
+    let version_after = |cluster: &mut Cluster, ticks| {
+        run(cluster, ticks);
+        leader(cluster).configuration().cluster_version
+    };
+    assert_eq!(version_after(&mut three(Version::V4), 0), Version::V4, "a new cluster does not wait");
+    for old in [Version::V2, Version::V3] {
+        let mut cluster = three(old);
+        [1, 2].into_iter().for_each(|id| restart(&mut cluster, NodeId(id), Version::V4));
+        assert_eq!(version_after(&mut cluster, probation + 100), old);
+        restart(&mut cluster, NodeId(3), Version::V4);
+        assert_eq!(version_after(&mut cluster, probation - 100), old);
+        assert_eq!(version_after(&mut cluster, 200), Version::V4);
+    }
 }
 
 #[test]

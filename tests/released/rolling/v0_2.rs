@@ -50,8 +50,8 @@ async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
     }
     // The cluster version rises once all members have supported it for a minute.
     pause(Duration::from_secs(60)).await;
-    let is_final = async || call(&upgrade.cluster, &new, &["status"]).text().contains("cluster version 3");
-    eventually("cluster version 3", is_final).await;
+    let is_final = async || call(&upgrade.cluster, &new, &["status"]).text().contains("cluster version 4");
+    eventually("cluster version 4", is_final).await;
     upgrade.all_go_on().await;
     upgrade.change(2, &new).await;
     upgrade.replace(4, &new).await;
@@ -61,7 +61,7 @@ async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
     let upgraded = upgrade.cluster.node_dir(1).display().to_string();
     upgrade.end().await;
     let refused = old.run(&["log", "verify", "--dir", &upgraded]);
-    assert!(refused.stderr.contains("version 3"), "{refused:?}");
+    assert!(refused.stderr.contains("version 4"), "{refused:?}");
 }
 
 /// Behind the end of such a log lie intact frames of the segment's earlier use.
@@ -112,7 +112,7 @@ async fn a_restricted_certificate_gets_nothing_from_releases_before_0_3() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_release_refuses_a_directory_as_soon_as_its_cluster_version_is_raised() {
-    for (version, old) in [(2, V0_1), (3, V0_2)] {
+    for (version, old) in [(2, V0_1), (3, V0_2), (4, V0_3)] {
         let mut cluster = Cluster::start(&["--max-protocol", &version.to_string()]).await;
         let status = async || call(&cluster, &Program::current(), &["status", "--json"]).json();
         let is_raised = |node: &serde_json::Value| node["counters"]["raft_cluster_version"] == version;

@@ -66,6 +66,23 @@ fn a_released_member_is_refused_at_cluster_version_3_whatever_it_announces() {
     refuse(&third(1), &Plan::level_2(2, named(A, THREE)), Cause::Incompatible, &["upgrade the older one"]);
 }
 
+/// Release 0.3.0 does the same at cluster version 4, and cannot read a transaction in a span.
+#[test]
+fn a_member_that_only_claims_protocol_4_is_refused_at_cluster_version_4() {
+    let fourth = |id| Plan::level_2(id, Configuration { cluster_version: Version::V4, ..named(A, THREE) });
+    let mut handshake = fourth(2).handshake();
+    let admit = |handshake| {
+        let mut node = fourth(1).start();
+        node.judge(node.contact(handshake))
+    };
+    assert_eq!(admit(handshake.clone()), Ok(()));
+    handshake.hello.terms = handshake.hello.settings().into();
+    assert!(
+        admit(handshake)
+            .is_err_and(|refusal| refusal.words.contains("version 4, for which node 2 is too old"))
+    );
+}
+
 #[test]
 fn a_restored_cluster_takes_no_log_of_level_1() {
     let ours = Plan::level_2(1, Configuration { era: 1, ..named(A, THREE) });
