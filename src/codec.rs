@@ -285,6 +285,20 @@ impl<'a> Reader<'a> {
         (number >= least).then_some(number)
     }
 
+    /// Reads a signed number, which is encoded in zigzag order: 0, -1, 1, -2 and so on.
+    pub(crate) fn signed(&mut self) -> Option<i64> {
+        self.number().map(|number| (number >> 1).cast_signed() ^ -(number & 1).cast_signed())
+    }
+
+    /// Reads an `Option`, whose content `read` reads.
+    pub(crate) fn optional<T>(&mut self, read: impl FnOnce(&mut Self) -> Option<T>) -> Option<Option<T>> {
+        match self.array()? {
+            [0] => Some(None),
+            [1] => read(self).map(Some),
+            _ => None,
+        }
+    }
+
     #[inline]
     pub(crate) fn octets(&mut self) -> Option<&'a [u8]> {
         let length = usize::try_from(self.number()?).ok()?;

@@ -62,7 +62,7 @@ use self::servers::Servers;
 pub use self::servers::{Cause, ServerAddress, ServerId, Unreached};
 use self::sessions::Opening;
 use super::error::Limit;
-use crate::kv::{Command, SessionId, Transaction};
+use crate::kv::{Command, SessionId, Transaction, Unencoded};
 use crate::wire::client::{Answer, Ask, Refusal, Request};
 use crate::wire::members::{Address, AdminError};
 
@@ -275,14 +275,16 @@ impl Machine {
 
     /// Starts a write.
     pub fn write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
-        self.write_in_batch(now, deadline, (&command).into()).unwrap_or_else(|| {
+        self.write_in_batch(now, deadline, Unencoded::Command((&command).into())).unwrap_or_else(|| {
             self.begin(now, deadline, What::Write { number: None, change: Change::Command(command) })
         })
     }
 
     /// Starts a transaction.
     pub fn transact(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
-        self.begin(now, deadline, What::Write { number: None, change: Change::Transaction(transaction) })
+        self.write_in_batch(now, deadline, Unencoded::Transaction(&transaction)).unwrap_or_else(|| {
+            self.begin(now, deadline, What::Write { number: None, change: Change::Transaction(transaction) })
+        })
     }
 
     /// Starts a transaction that renews TTLs. It gets the next free sequence number ahead of all waiting writes, and is exempt

@@ -88,8 +88,11 @@ impl Clerk {
         begin: impl FnOnce(&mut Machine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
     ) -> Result<Transacted> {
-        transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
-        transaction.put_behind(&self.prefix);
+        if !self.prefix.is_empty() {
+            // An empty key is refused also where the prefix would hide that.
+            transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
+            transaction.put_behind(&self.prefix);
+        }
         transaction.check(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
         let begun = self.begin(|machine, now, deadline| begin(machine, now, deadline, transaction));
         self.finish_write(begun).await.and_then(transacted)

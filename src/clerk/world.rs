@@ -310,7 +310,11 @@ impl World {
                 links[server].generation += 1;
                 links[server].up = true;
                 let cluster = if self.old_servers { NodeCluster::Untold } else { NodeCluster::NoId };
-                machine.identify(ms(self.now), ServerId(server), ServerInfo { era: None, cluster });
+                machine.identify(
+                    ms(self.now),
+                    ServerId(server),
+                    ServerInfo { era: None, cluster, is_since_0_4: true },
+                );
             }
             Event::Connected { clerk, server, well: false } => {
                 self.clerks[clerk].machine.connect_failed(ms(self.now), ServerId(server), "nobody".into());

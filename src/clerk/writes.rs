@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 use super::error::{Error, Result};
 use super::machine::{BATCHED_BYTES_MAX, CallId, Ending};
 use super::{Clerk, copy, too_large, unexpected};
-use crate::kv::{Change, Command, Limits, Prefixed, Reply, Transacted, Verb};
+use crate::kv::{Change, Command, Limits, Prefixed, Reply, Transacted, Unencoded, Verb};
 use crate::wire::client::Answer;
 
 impl Clerk {
@@ -122,7 +122,7 @@ impl Clerk {
         put.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
         Ok(self.begin(|machine, now, deadline| {
             machine
-                .write_in_batch(now, deadline, put)
+                .write_in_batch(now, deadline, Unencoded::Command(put))
                 .unwrap_or_else(|| machine.write(now, deadline, put.into()))
         }))
     }

@@ -1,21 +1,21 @@
 //! Write batches: consecutive writes of one session, kept in their encoded form, so that a write needs no allocation of its own.
 //!
 //! A batch is not atomic. It means the same as its writes sent one by one: each has its own sequence number, log index, version
-//! and reply.
+//! and reply. A write is a command; from client protocol 4 on, it may be a transaction.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::command::{RequestId, Write};
+use super::command::{Owner, Request, RequestId};
+use super::operation::{OPERATION_OVERHEAD, Operation, TRANSACTION_TAG, WriteRef};
+use super::transaction::{Transact, Transaction};
 use super::write::Change;
-use crate::codec::{Reader, octets};
+use crate::codec::{self, Reader, octets};
 
 /// The most writes in a batch.
 pub const BATCH_WRITES_MAX: usize = 128;
-/// The most bytes of encoded commands in a batch.
+/// The most bytes of encoded writes in a batch.
 pub const BATCH_BYTES_MAX: usize = 64 << 10;
-/// The most bytes that the encoding adds to a command's key and value: a tag, two lengths and a version.
-const COMMAND_OVERHEAD: usize = 1 + 3 * 9;
 
 /// From 1 to [`BATCH_WRITES_MAX`] writes with consecutive sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,11 +23,14 @@ const COMMAND_OVERHEAD: usize = 1 + 3 * 9;
 pub struct WriteBatch {
     /// The id of the first write. All writes share its session and its acknowledgement.
     first: RequestId,
-    /// The encoded commands, one after another.
+    /// The encoded writes, one after another.
     #[serde(with = "octets")]
     commands: Bytes,
     #[serde(skip_serializing)]
     count: usize,
+    /// How many of the writes are transactions.
+    #[serde(skip_serializing)]
+    transactions: usize,
 }
 
 #[derive(Deserialize)]
@@ -41,25 +44,43 @@ impl TryFrom<Unchecked> for WriteBatch {
     type Error = &'static str;
 
     fn try_from(Unchecked { first, commands }: Unchecked) -> Result<Self, Self::Error> {
-        let (mut rest, mut count) = (Reader(&commands), 0);
+        let (mut rest, mut count, mut transactions) = (Reader(&commands), 0, 0);
         while !rest.0.is_empty() && count < BATCH_WRITES_MAX {
-            Change::read(&mut rest).ok_or("a command of the batch is malformed")?;
+            let operation = Operation::read(&mut rest).ok_or("a write of the batch is malformed")?;
+            transactions += usize::from(operation.is_transaction());
             count += 1;
         }
         if count == 0 || !rest.0.is_empty() || commands.len() > BATCH_BYTES_MAX {
             return Err("the batch is empty, or over its limits");
         }
         first.sequence.checked_add(count as u64).ok_or("the sequence numbers of the batch overflow")?;
-        Ok(Self { first, commands, count })
+        Ok(Self { first, commands, count, transactions })
     }
 }
 
 impl WriteBatch {
     /// A batch of the first of these commands, as many as fit, numbered from `first` on. `None` if there is none.
     pub fn of(first: RequestId, commands: &[super::Command]) -> Option<Self> {
+        Self::filled(first, commands.iter().map(|command| Unencoded::Command(command.into())))
+    }
+
+    /// As [`WriteBatch::of`], for transactions.
+    pub fn of_transactions(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
+        Self::filled(first, transactions.iter().map(Unencoded::Transaction))
+    }
+
+    fn filled<'a>(first: RequestId, writes: impl Iterator<Item = Unencoded<'a>>) -> Option<Self> {
         let mut builder = BatchBuilder::default();
-        commands.iter().take_while(|command| builder.push((*command).into())).for_each(drop);
+        writes.take_while(|write| builder.push(*write)).for_each(drop);
         (builder.count > 0).then(|| builder.take(first))
+    }
+
+    /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
+    pub(crate) fn of_one(Transact { id, transaction }: &Transact) -> Self {
+        let write = Unencoded::Transaction(transaction);
+        let mut commands = Vec::with_capacity(write.length() + OPERATION_OVERHEAD);
+        write.encode(&mut commands);
+        Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
     }
 
     /// The number of writes.
@@ -67,7 +88,12 @@ impl WriteBatch {
         self.count
     }
 
-    /// The bytes of its encoded commands.
+    /// How many of its writes are transactions.
+    pub fn transactions(&self) -> usize {
+        self.transactions
+    }
+
+    /// The bytes of its encoded writes.
     pub fn bytes(&self) -> usize {
         self.commands.len()
     }
@@ -78,54 +104,81 @@ impl WriteBatch {
     }
 
     /// The writes in order, without copies.
-    pub(crate) fn changes(&self) -> impl Iterator<Item = (RequestId, Change<'_>)> {
+    pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, Operation<'_>)> {
         let mut rest = Reader(&self.commands);
-        (0..self.count).map_while(move |place| Some((self.id(place), Change::read(&mut rest)?)))
+        (0..self.count).map_while(move |place| Some((self.id(place), Operation::read(&mut rest)?)))
     }
 
-    /// Copies of the writes, in order.
-    pub fn writes(&self) -> impl Iterator<Item = Write> {
-        self.changes().map(|(id, change)| Write { id, command: change.into() })
+    /// Copies of the writes, in order, as requests of `owner`.
+    pub fn requests(&self, owner: Owner) -> impl Iterator<Item = Request> {
+        self.operations().map(move |(id, operation)| WriteRef { owner, id, operation }.into())
     }
 }
 
-/// The commands of a batch that is being filled.
+/// A write as its caller has it.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Unencoded<'a> {
+    Command(Change<'a>),
+    Transaction(&'a Transaction),
+}
+
+impl Unencoded<'_> {
+    /// At least [`Operation::length`].
+    pub(crate) fn length(&self) -> usize {
+        match self {
+            Self::Command(change) => Operation::Command(*change).length(),
+            Self::Transaction(transaction) => transaction.length_bound(),
+        }
+    }
+
+    /// As [`Operation::encode`].
+    fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Command(change) => change.encode(out),
+            Self::Transaction(transaction) => {
+                out.push(TRANSACTION_TAG);
+                let encoded = codec::encode_into(transaction, out, usize::MAX);
+                debug_assert!(encoded.is_ok(), "its length was checked: {encoded:?}");
+            }
+        }
+    }
+}
+
+/// The writes of a batch that is being filled.
 #[derive(Debug, Default)]
 pub(crate) struct BatchBuilder {
     /// Kept from batch to batch.
     commands: Vec<u8>,
     count: usize,
+    transactions: usize,
 }
 
 impl BatchBuilder {
-    pub(crate) fn has_room(&self, change: Change<'_>) -> bool {
-        let bytes = self.commands.len() + change.key.len() + change.value.len() + COMMAND_OVERHEAD;
-        self.count < BATCH_WRITES_MAX && bytes <= BATCH_BYTES_MAX
-    }
-
-    /// Adds a command, if there is room for it.
-    pub(crate) fn push(&mut self, change: Change<'_>) -> bool {
-        let has_room = self.has_room(change);
+    /// Adds a write, if there is room for it.
+    pub(crate) fn push(&mut self, write: Unencoded<'_>) -> bool {
+        let bytes = self.commands.len() + write.length() + OPERATION_OVERHEAD;
+        let has_room = self.count < BATCH_WRITES_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
-            change.encode(&mut self.commands);
+            write.encode(&mut self.commands);
             self.count += 1;
+            self.transactions += usize::from(matches!(write, Unencoded::Transaction(_)));
         }
         has_room
     }
 
-    /// Takes the commands as a batch. There must be at least one.
+    /// Takes the writes as a batch. There must be at least one.
     pub(crate) fn take(&mut self, first: RequestId) -> WriteBatch {
         let commands = Bytes::copy_from_slice(&self.commands);
         self.commands.clear();
-        WriteBatch { first, commands, count: std::mem::take(&mut self.count) }
+        let (count, transactions) = (std::mem::take(&mut self.count), std::mem::take(&mut self.transactions));
+        WriteBatch { first, commands, count, transactions }
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::codec;
-    use crate::kv::{Command, SessionId};
+    use crate::kv::{Command, SessionId, Write};
 
     const FIRST: RequestId = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
 
@@ -142,6 +195,8 @@ mod tests {
         assert_eq!(decoded(FIRST, &delete.repeat(BATCH_WRITES_MAX + 1)), None);
         assert_eq!(decoded(FIRST, &[]), None);
         assert_eq!(decoded(FIRST, &[2, 1, b'k', 2, 1]), None);
+        assert_eq!(decoded(FIRST, &[4, 0, 1, 2, 1, b'k']).unwrap().transactions(), 1);
+        assert_eq!(decoded(FIRST, &[4, 0, 2, 2, 1, b'k']), None);
         assert_eq!(decoded(RequestId { sequence: u64::MAX, ..FIRST }, &delete.repeat(2)), None);
         let mut long = vec![2];
         codec::put_octets(&mut long, &[b'k'; BATCH_BYTES_MAX]);
@@ -157,8 +212,9 @@ mod tests {
             let batch = WriteBatch::of(FIRST, &commands).unwrap();
             let expected = (2..)
                 .zip(commands)
-                .map(|(sequence, command)| Write { id: RequestId { sequence, ..FIRST }, command });
-            assert!(batch.count() > 10 && batch.writes().eq(expected.take(batch.count())));
+                .map(|(sequence, command)| Write { id: RequestId { sequence, ..FIRST }, command })
+                .map(|write| Request::Write { owner: Owner::default(), write });
+            assert!(batch.count() > 10 && batch.requests(Owner::default()).eq(expected.take(batch.count())));
             assert_eq!(decoded(FIRST, &batch.commands), Some(batch));
         }
     }

@@ -26,7 +26,14 @@ impl Transaction {
     }
 
     pub(super) fn is_of_lease(&self) -> bool {
-        matches!(self.conditions.last(), Some(Condition::Count { since: MARK, .. }))
+        self.conditions.last().is_some_and(Condition::marks_lease)
+    }
+}
+
+impl Condition {
+    /// Whether this is the mark, which counts as a transaction's last condition.
+    pub(super) fn marks_lease(&self) -> bool {
+        matches!(self, Self::Count { since: MARK, .. })
     }
 }
 

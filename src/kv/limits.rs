@@ -128,6 +128,11 @@ impl Limits {
         self.proposal_bytes() - TRANSACT_OVERHEAD
     }
 
+    /// Bytes of all values that one transaction may store.
+    pub(super) const fn stored_bytes(&self) -> u64 {
+        self.value_bytes as u64 + KEY_BYTES_MAX as u64
+    }
+
     /// Bytes of the longest key and the longest value together.
     const fn pair_bytes(&self) -> usize {
         self.key_bytes as usize + self.value_bytes as usize

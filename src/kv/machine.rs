@@ -9,18 +9,18 @@ use super::command::{
     Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
 };
 use super::limits::Limits;
-use super::puts::Puts;
+use super::operation::{Operation, WriteRef};
 use super::query::history::{Effect, Observer};
 use super::query::scan::{Page, Scan};
 use super::session::{Executed, Sessions};
 use super::snapshot::format::{FIRST_VERSION, VERSION};
 use super::snapshot::write::Image;
-use super::span::{Span, SpanWrite};
+use super::span::Span;
 use super::store::pairs::{Pairs, Versioned};
 use super::store::tree::PREFETCH_KEYS;
 use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
-use super::transaction::{Transact, Transacted};
-use super::write::{self, Change};
+use super::transaction::{Aborted, Transact, Transacted};
+use super::write::Change;
 use crate::codec::CodecError;
 
 /// The map and its sessions at one log position. Cloning copies one pointer per tree; the clones share data copy-on-write.
@@ -89,7 +89,11 @@ impl StateMachine {
                 self.execute(owner, write.id, (&write.command).into(), observer)
             }
             Request::Tick => Outcome::Ticked,
-            Request::Transact { owner, transact } => self.transact(owner, &transact, observer),
+            Request::Transact { owner, transact: Transact { id, transaction } } => {
+                self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
+                    pairs.transact(&transaction, version, now, limits, observer)
+                })
+            }
         }
     }
 
@@ -107,29 +111,10 @@ impl StateMachine {
         bytes: &[u8],
         mut observer: impl FnMut(&[u8], Effect<'_>),
     ) -> Result<Outcome, CodecError> {
-        let Some((at, owner, id, change)) = write::read(bytes, &self.limits) else {
-            return Ok(match Puts::read(bytes, &self.limits) {
-                Some(puts) => self.apply_puts(position, &puts, &mut observer),
-                None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer),
-            });
-        };
-        self.begin(position, at, EXPIRED_PER_ENTRY, &mut observer);
-        Ok(self.execute(owner, id, change, &mut observer))
-    }
-
-    fn apply_puts(&mut self, position: Position, puts: &Puts<'_>, observer: &mut impl Observer) -> Outcome {
-        self.begin(position, puts.at, EXPIRED_PER_ENTRY + puts.steps, observer);
-        self.version = VERSION;
-        let version = position.index.0;
-        let run = |pairs: &mut Pairs, _: &Limits| {
-            pairs.put_ascending(&puts.pairs, version);
-            puts.pairs.iter().for_each(|(key, value)| observer(key, Effect::Stored(value)));
-            Ok(Transacted::Done { version, number: 0 })
-        };
-        match self.once(puts.owner, puts.id, puts.fingerprint, |kept| kept.transacted(), run) {
-            Ok((at, result)) => Outcome::Transacted { at, result },
-            Err(reason) => Outcome::Refused { reason },
-        }
+        Ok(match WriteRef::read_proposal(bytes, &self.limits) {
+            Some((at, write)) => self.apply_write(position, at, write, &mut observer),
+            None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer),
+        })
     }
 
     /// As [`StateMachine::apply_bytes`], for the write at `place` of a span, from 0.
@@ -144,21 +129,38 @@ impl StateMachine {
         mut observer: impl FnMut(&[u8], Effect<'_>),
     ) -> Outcome {
         if place.is_multiple_of(PREFETCH_KEYS) {
-            self.prefetch_keys(span.writes[place..].iter().map(|write| write.change.key));
+            self.prefetch_keys(span.writes[place..].iter().flat_map(|write| write.operation.keys()));
         }
-        let SpanWrite { owner, id, change } = span.writes[place];
-        self.begin(position, span.at, EXPIRED_PER_ENTRY, &mut observer);
-        self.execute(owner, id, change, &mut observer)
+        self.apply_write(position, span.at, span.writes[place], &mut observer)
     }
 
-    /// Brings into the processor's cache what [`StateMachine::apply_bytes`] will need for the writes among the first
-    /// [`PREFETCH_KEYS`] of these proposals, so that their cache misses overlap. Changes nothing, and ignores other bytes.
-    pub fn prefetch<'a>(&self, proposals: impl Iterator<Item = &'a [u8]>) {
-        let writes = proposals.take(PREFETCH_KEYS).filter_map(|bytes| write::read(bytes, &self.limits));
-        self.prefetch_keys(writes.map(|(.., change)| change.key));
+    fn apply_write(
+        &mut self,
+        position: Position,
+        at: LogTime,
+        WriteRef { owner, id, operation }: WriteRef<'_>,
+        observer: &mut impl Observer,
+    ) -> Outcome {
+        match operation {
+            Operation::Command(change) => {
+                self.begin(position, at, EXPIRED_PER_ENTRY, observer);
+                self.execute(owner, id, change, observer)
+            }
+            Operation::Transaction(transaction) => {
+                self.begin(position, at, EXPIRED_PER_ENTRY + transaction.step_count, observer);
+                self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
+                    let plain = pairs.transact_in_place(transaction, version, now, limits, observer);
+                    plain.map_or_else(
+                        || pairs.transact(&transaction.into(), version, now, limits, observer),
+                        Ok,
+                    )
+                })
+            }
+        }
     }
 
-    /// As [`StateMachine::prefetch`], for the first [`PREFETCH_KEYS`] of these keys, which are about to be read or written.
+    /// Brings into the processor's cache what reads or writes of the first [`PREFETCH_KEYS`] of these keys will need, so that
+    /// their cache misses overlap. Changes nothing.
     pub fn prefetch_keys<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         self.pairs.tree.prefetch(keys);
     }
@@ -225,17 +227,18 @@ impl StateMachine {
         }
     }
 
+    /// `run` gets the pairs, the entry's index, log time and the limits.
     fn transact(
         &mut self,
         owner: Owner,
-        Transact { id, transaction }: &Transact,
-        observer: &mut impl Observer,
+        id: RequestId,
+        fingerprint: Fingerprint,
+        run: impl FnOnce(&mut Pairs, u64, LogTime, &Limits) -> Result<Transacted, Aborted>,
     ) -> Outcome {
         self.version = VERSION;
         let (version, now) = (self.applied.index.0, self.log_time);
-        let run =
-            |pairs: &mut Pairs, limits: &Limits| pairs.transact(transaction, version, now, limits, observer);
-        match self.once(owner, *id, transaction.fingerprint(), |kept| kept.transacted(), run) {
+        let run = |pairs: &mut Pairs, limits: &Limits| run(pairs, version, now, limits);
+        match self.once(owner, id, fingerprint, |kept| kept.transacted(), run) {
             Ok((at, result)) => Outcome::Transacted { at, result },
             Err(reason) => Outcome::Refused { reason },
         }

@@ -9,12 +9,14 @@
 mod batch;
 mod cached_reply;
 mod command;
+mod encoded;
 mod leftovers;
 mod limits;
 mod machine;
+mod operation;
 mod overlay;
+mod plain;
 mod prefix;
-mod puts;
 mod query;
 mod session;
 mod snapshot;
@@ -26,8 +28,8 @@ mod transaction;
 mod void;
 mod write;
 
-pub(crate) use self::batch::BatchBuilder;
 pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
+pub(crate) use self::batch::{BatchBuilder, Unencoded};
 pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
     SessionId, Write,
@@ -35,6 +37,7 @@ pub use self::command::{
 pub use self::leftovers::Leased;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
 pub use self::machine::StateMachine;
+pub(crate) use self::operation::{Operation, WriteRef};
 pub use self::prefix::Prefixed;
 pub use self::query::history::{Effect, History, Observer};
 pub use self::query::read_snapshot::{
@@ -46,8 +49,8 @@ pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, Want
 pub use self::query::watch::{Changed, Through, WatchRequest, WatchResponse};
 pub use self::snapshot::read::{Restore, RestoreError};
 pub use self::snapshot::write::{Chunks, Image};
+pub(crate) use self::span::SpanBuilder;
 pub use self::span::{MalformedSpan, Span};
-pub(crate) use self::span::{SpanBuilder, SpanWrite};
 pub use self::store::footprint::{Conditions, Growth};
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::PREFETCH_KEYS;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use super::command::LogTime;
-use super::limits::{KEY_BYTES_MAX, Limits};
+use super::limits::Limits;
 use super::query::history::Observer;
 use super::query::scan::Keys;
 use super::store::pairs::Pairs;
@@ -37,7 +37,7 @@ impl Pairs {
         conditions.iter().enumerate().find_map(|(place, condition)| Some((place, self.unmet(condition)?)))
     }
 
-    fn unmet(&self, condition: &Condition) -> Option<u64> {
+    pub(super) fn unmet(&self, condition: &Condition) -> Option<u64> {
         let current = |key: &[u8]| self.find(key).map_or(0, |found| found.version);
         match condition {
             Condition::At { key, version } => Some(current(key)).filter(|current| current != version),
@@ -164,8 +164,7 @@ impl<'a> Overlay<'a> {
     fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), AbortReason> {
         let length = value.len() as u64;
         self.stored += length;
-        let together = u64::from(self.limits.value_bytes) + u64::from(KEY_BYTES_MAX);
-        if self.limits.check_value(length).is_err() || self.stored > together {
+        if self.limits.check_value(length).is_err() || self.stored > self.limits.stored_bytes() {
             return Err(AbortReason::TooLong);
         }
         self.changed.insert(key, Some(value));

@@ -1,70 +1,139 @@
-//! Transactions that only put pairs without a TTL, as those of a bulk load. They are read in place, and need no overlay, because
-//! no step can fail.
+//! Plain transactions: no step sees the effect of another, and none fails. Counters, TTLs, locks, most transfers and bulk loads
+//! are such. They run in place, without an overlay.
 //!
-//! This path accepts only what [`Proposal::decode`](super::Proposal::decode) accepts and the overlay would apply, and has the
-//! same effect; the tests compare the two.
+//! Outcome, state and the order of the reported changes are those of the [overlay](super::overlay); the tests compare the two.
 
-use super::command::{Fingerprint, LogTime, Owner, RequestId, SessionId};
-use super::limits::{KEY_BYTES_MAX, Limits};
-use super::transaction::PARTS_MAX;
-use crate::codec::Reader;
+use std::borrow::Cow;
 
-/// The bincode tags of [`Request::Transact`](super::Request::Transact), [`Step::Put`](super::Step::Put) and `None`.
-const TRANSACT_TAG: u64 = 4;
-const PUT_TAG: u64 = 0;
-const NO_TTL: [u8; 1] = [0];
+use smallvec::SmallVec;
 
-/// A proposal of a transaction without conditions, whose steps are all puts within the limits.
-pub(super) struct Puts<'a> {
-    pub(super) at: LogTime,
-    pub(super) owner: Owner,
-    pub(super) id: RequestId,
-    /// As [`Transaction::fingerprint`](super::Transaction::fingerprint).
-    pub(super) fingerprint: Fingerprint,
-    /// The number of steps.
-    pub(super) steps: usize,
-    /// Each key with its last value, in ascending key order.
-    pub(super) pairs: Vec<(&'a [u8], &'a [u8])>,
+use super::command::LogTime;
+use super::encoded::{StepRef, StepVerb, TransactionRef};
+use super::limits::Limits;
+use super::query::history::{Effect, Observer};
+use super::store::pairs::Pairs;
+use super::transaction::{Transacted, pushed_key, sum};
+
+/// From this many puts on, whole pages may go into the tree.
+const BULK_MIN: usize = 3;
+
+/// What one step does to its key.
+struct Planned<'a> {
+    key: Cow<'a, [u8]>,
+    value: Value<'a>,
+    /// The key's new TTL in milliseconds, or that it has none. `None`: unchanged.
+    life_ms: Option<Option<u64>>,
 }
 
-impl<'a> Puts<'a> {
-    /// `None` for any other proposal, and for malformed bytes.
-    pub(super) fn read(bytes: &'a [u8], limits: &Limits) -> Option<Self> {
-        let mut rest = Reader(bytes);
-        let at = LogTime(rest.number()?);
-        if bytes.len() > limits.proposal_bytes() || rest.number()? != TRANSACT_TAG {
+enum Value<'a> {
+    Kept,
+    Stored(Cow<'a, [u8]>),
+    Removed,
+}
+
+impl Pairs {
+    /// As [`Pairs::transact`], if the transaction is plain. Otherwise `None`, and nothing has changed.
+    pub(super) fn transact_in_place(
+        &mut self,
+        transaction: TransactionRef<'_>,
+        version: u64,
+        now: LogTime,
+        limits: &Limits,
+        observer: &mut impl Observer,
+    ) -> Option<Transacted> {
+        if !transaction.is_within(limits) {
             return None;
         }
-        let (owner, session) = (Owner(rest.array()?), SessionId(rest.number()?));
-        let id = RequestId { session, sequence: rest.number()?, acked_below: rest.number()? };
-        // First, because it reads straight through, and so brings the bytes into the cache faster than the steps would.
-        let fingerprint = Fingerprint(crc32fast::hash(rest.0));
-        let mut pairs = read_steps(rest, limits)?;
-        let steps = pairs.len();
+        let mut is_of_lease = false;
+        for (place, condition) in transaction.conditions().enumerate() {
+            if let Some(current) = self.unmet(&condition) {
+                return Some(Transacted::Unmet { condition: place, current });
+            }
+            is_of_lease = condition.marks_lease();
+        }
+        let is_put = |step: StepRef<'_>| step.verb == StepVerb::Put && step.life_ms.is_none();
+        if transaction.step_count >= BULK_MIN && transaction.steps().all(is_put) {
+            return self.put_all(transaction, version, limits, observer);
+        }
+        let (plan, number) = self.plan(transaction, version, limits)?;
+        for Planned { key, value, life_ms } in &plan {
+            match value {
+                Value::Kept => {}
+                Value::Stored(value) => self.store(key, value, version, observer),
+                Value::Removed => _ = self.remove(key, observer),
+            }
+            let Some(life_ms) = life_ms else { continue };
+            self.let_live(key, life_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
+            if life_ms.is_some() && is_of_lease {
+                self.ttls.lease(key);
+            }
+        }
+        Some(Transacted::Done { version, number })
+    }
+
+    /// The effects of the steps in key order, and the transaction's number.
+    fn plan<'a>(
+        &self,
+        transaction: TransactionRef<'a>,
+        version: u64,
+        limits: &Limits,
+    ) -> Option<(SmallVec<[Planned<'a>; 2]>, i64)> {
+        let (mut plan, mut number, mut stored) = (SmallVec::<[Planned<'a>; 2]>::new(), 0, 0);
+        for (place, StepRef { verb, key, value, life_ms }) in transaction.steps().enumerate() {
+            let (value, life_ms) = match verb {
+                StepVerb::Put | StepVerb::Insert => (Value::Stored(value.into()), Some(life_ms)),
+                StepVerb::Replace => (Value::Stored(value.into()), None),
+                StepVerb::Delete => (Value::Removed, None),
+                StepVerb::Add { by } => {
+                    let found = self.find(key).map(|found| found.value);
+                    number = sum(found, by).ok()?;
+                    (
+                        Value::Stored(number.to_string().into_bytes().into()),
+                        found.is_none().then_some(life_ms),
+                    )
+                }
+                StepVerb::Touch => {
+                    number = self.find(key).is_some().into();
+                    (Value::Kept, (number == 1).then_some(life_ms))
+                }
+                StepVerb::Append | StepVerb::Clear(_) => return None,
+            };
+            if let Value::Stored(value) = &value {
+                limits.check_value(value.len() as u64).ok()?;
+                stored += value.len() as u64;
+            }
+            let key = match verb == StepVerb::Insert {
+                true => Vec::from(pushed_key(key, version, place)).into(),
+                false => key.into(),
+            };
+            plan.push(Planned { key, value, life_ms });
+        }
+        plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
+        let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
+        (are_distinct && stored <= limits.stored_bytes()).then_some((plan, number))
+    }
+
+    /// Runs steps that are all puts without a TTL.
+    fn put_all(
+        &mut self,
+        transaction: TransactionRef<'_>,
+        version: u64,
+        limits: &Limits,
+        observer: &mut impl Observer,
+    ) -> Option<Transacted> {
+        let mut pairs = Vec::with_capacity(transaction.step_count);
+        pairs.extend(transaction.steps().map(|step| (step.key, step.value)));
+        if pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>() > limits.stored_bytes() {
+            return None;
+        }
         if !pairs.is_sorted_by(|one, next| one.0 < next.0) {
             // The sort is stable, so the last value of each key comes first, and stays.
             pairs.reverse();
             pairs.sort_by_key(|(key, _)| *key);
             pairs.dedup_by_key(|(key, _)| *key);
         }
-        Some(Self { at, owner, id, fingerprint, steps, pairs })
+        self.put_ascending(&pairs, version);
+        pairs.iter().for_each(|(key, value)| observer(key, Effect::Stored(value)));
+        Some(Transacted::Done { version, number: 0 })
     }
-}
-
-fn read_steps<'a>(mut rest: Reader<'a>, limits: &Limits) -> Option<Vec<(&'a [u8], &'a [u8])>> {
-    let (conditions, steps) = (rest.number()?, usize::try_from(rest.number()?).ok()?);
-    if conditions != 0 || steps > PARTS_MAX {
-        return None;
-    }
-    let (mut pairs, mut stored) = (Vec::new(), 0);
-    for _ in 0..steps {
-        rest.number().filter(|tag| *tag == PUT_TAG)?;
-        let (key, value) = (rest.octets()?, rest.octets()?);
-        rest.array().filter(|ttl| *ttl == NO_TTL)?;
-        limits.check_key(key).and(limits.check_value(value.len() as u64)).ok()?;
-        stored += value.len() as u64;
-        pairs.reserve(steps - pairs.len());
-        pairs.push((key, value));
-    }
-    (rest.0.is_empty() && stored <= u64::from(limits.value_bytes) + u64::from(KEY_BYTES_MAX)).then_some(pairs)
 }

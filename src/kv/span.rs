@@ -6,29 +6,18 @@
 //! | runs      | the fields below for each: writes of one session, with consecutive sequence numbers             |
 //! | … length  | 1: the number of its writes less one                                                            |
 //! | … id      | the owner (16), then the numbers of the first write's [`RequestId`]                             |
-//! | … writes  | each encoded as a [`Command`](super::Command)                                                   |
+//! | … writes  | each a [`Command`](super::Command); from cluster version 4 on, or the byte 4 and a transaction  |
 //! | padding   | zeros                                                                                           |
 
-use super::command::{LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
-use super::write::Change;
+use super::command::{LogTime, Owner, Proposal, RequestId};
+use super::operation::{Operation, WRITE_OVERHEAD, WriteRef, put_id, read_id};
 use crate::codec::{Reader, put_number};
-
-/// The most bytes that a write takes besides its key and value, as the first of a span or as an entry of its own.
-const OVERHEAD_MAX: usize = 9 + (1 + 16 + 3 * 9) + (1 + 3 * 9);
-
-/// A write that borrows its key and value.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SpanWrite<'a> {
-    pub(crate) owner: Owner,
-    pub(crate) id: RequestId,
-    pub(crate) change: Change<'a>,
-}
 
 /// The decoded body of a span entry.
 #[derive(Debug)]
 pub struct Span<'a> {
     pub(super) at: LogTime,
-    pub(super) writes: Vec<SpanWrite<'a>>,
+    pub(super) writes: Vec<WriteRef<'a>>,
 }
 
 /// The body of a span entry cannot be decoded.
@@ -49,12 +38,12 @@ impl<'a> Span<'a> {
     fn read(count: usize, mut rest: Reader<'a>) -> Option<Self> {
         let (at, mut writes) = (LogTime(rest.number()?), Vec::with_capacity(count.min(rest.0.len() / 2)));
         while writes.len() < count {
-            let (more, owner, first) = read_run(&mut rest)?;
+            let ([more], (owner, first)) = (rest.array()?, read_id(&mut rest)?);
             for sequence in first.sequence..=first.sequence.checked_add(more.into())? {
-                writes.push(SpanWrite {
+                writes.push(WriteRef {
                     owner,
                     id: RequestId { sequence, ..first },
-                    change: Change::read(&mut rest)?,
+                    operation: Operation::read(&mut rest)?,
                 });
             }
         }
@@ -63,17 +52,13 @@ impl<'a> Span<'a> {
 
     /// A copy of each write, as the proposal that it stands for.
     pub fn proposals(&self) -> impl Iterator<Item = Proposal> {
-        self.writes.iter().map(|&SpanWrite { owner, id, change }| Proposal {
-            at: self.at,
-            request: Request::Write { owner, write: Write { id, command: change.into() } },
-        })
+        self.writes.iter().map(|write| Proposal { at: self.at, request: (*write).into() })
     }
-}
 
-/// Reads what precedes the writes of a run.
-fn read_run(rest: &mut Reader<'_>) -> Option<(u8, Owner, RequestId)> {
-    let ([more], owner, session) = (rest.array()?, Owner(rest.array()?), SessionId(rest.number()?));
-    Some((more, owner, RequestId { session, sequence: rest.number()?, acked_below: rest.number()? }))
+    /// How many of its writes are transactions.
+    pub fn transactions(&self) -> usize {
+        self.writes.iter().filter(|write| write.operation.is_transaction()).count()
+    }
 }
 
 /// The body of a span entry that is being filled.
@@ -96,12 +81,12 @@ impl SpanBuilder {
     }
 
     /// An upper bound of its bytes with one more write.
-    pub(crate) fn bytes_with(&self, change: Change<'_>) -> usize {
-        self.bytes.len() + change.key.len() + change.value.len() + OVERHEAD_MAX
+    pub(crate) fn bytes_with(&self, operation: Operation<'_>) -> usize {
+        self.bytes.len() + operation.length() + WRITE_OVERHEAD
     }
 
     /// Adds a write. All writes get the log time of the first.
-    pub(crate) fn push(&mut self, at: LogTime, SpanWrite { owner, id, change }: SpanWrite<'_>) {
+    pub(crate) fn push(&mut self, at: LogTime, WriteRef { owner, id, operation }: WriteRef<'_>) {
         if self.count == 0 {
             put_number(&mut self.bytes, at.0);
         }
@@ -113,25 +98,22 @@ impl SpanBuilder {
             Some(_) | None => self.begin_run(owner, id),
         };
         self.run = id.sequence.checked_add(1).map(|sequence| (offset, (owner, RequestId { sequence, ..id })));
-        change.encode(&mut self.bytes);
+        operation.encode(&mut self.bytes);
         self.count += 1;
     }
 
     fn begin_run(&mut self, owner: Owner, id: RequestId) -> usize {
         let offset = self.bytes.len();
         self.bytes.push(0);
-        self.bytes.extend_from_slice(&owner.0);
-        [id.session.0, id.sequence, id.acked_below]
-            .into_iter()
-            .for_each(|number| put_number(&mut self.bytes, number));
+        put_id(&mut self.bytes, owner, id);
         offset
     }
 
     /// Its write with the log time, if it has exactly one.
-    pub(crate) fn only(&self) -> Option<(LogTime, SpanWrite<'_>)> {
+    pub(crate) fn only(&self) -> Option<(LogTime, WriteRef<'_>)> {
         let mut rest = Reader(Some(&self.bytes).filter(|_| self.count == 1)?);
-        let (at, (_, owner, id)) = (LogTime(rest.number()?), read_run(&mut rest)?);
-        Some((at, SpanWrite { owner, id, change: Change::read(&mut rest)? }))
+        let (at, [_], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_id(&mut rest)?);
+        Some((at, WriteRef { owner, id, operation: Operation::read(&mut rest)? }))
     }
 
     pub(crate) fn clear(&mut self) {
@@ -143,18 +125,22 @@ impl SpanBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::Verb;
+    use crate::kv::{Change, SessionId, Verb};
 
-    fn write(owner: u8, sequence: u64, verb: Verb) -> SpanWrite<'static> {
+    fn write(owner: u8, sequence: u64, verb: Verb) -> WriteRef<'static> {
         let id = RequestId { session: SessionId(7), sequence, acked_below: 1 };
         let value: &[u8] = if verb == Verb::Delete { b"" } else { b"v" };
-        SpanWrite { owner: Owner([owner; 16]), id, change: Change { verb, key: b"k", value } }
+        WriteRef {
+            owner: Owner([owner; 16]),
+            id,
+            operation: Operation::Command(Change { verb, key: b"k", value }),
+        }
     }
 
-    fn built(writes: &[SpanWrite<'_>]) -> SpanBuilder {
+    fn built(writes: &[WriteRef<'_>]) -> SpanBuilder {
         let mut builder = SpanBuilder::default();
         for write in writes {
-            let bound = builder.bytes_with(write.change);
+            let bound = builder.bytes_with(write.operation);
             builder.push(LogTime(9), *write);
             assert!(builder.bytes().len() <= bound);
         }
@@ -185,6 +171,25 @@ mod tests {
         assert!((0..golden.len()).all(|length| Span::decode(3, &golden[..length]).is_err()));
         assert!([1, 2, 4].iter().all(|count| Span::decode(*count, &golden).is_err()));
         assert!(Span::decode(3, &[&golden[..], &[0, 1]].concat()).is_err());
+    }
+
+    #[test]
+    fn a_transaction_has_these_bytes_and_shares_a_run_with_commands() {
+        // One condition: "k" exists. One step: add -1 to "n", without a TTL.
+        let transaction = b"\x04\x01\x01\x01k\x01\x03\x01n\x01\0";
+        let operation = Operation::read(&mut Reader(transaction)).unwrap();
+        let writes = [WriteRef { operation, ..write(1, 2, Verb::Put) }, write(1, 3, Verb::Delete)];
+        let golden = [&[9, 1][..], &[1; 16], &[7, 2, 1], transaction, b"\x02\x01k"].concat();
+        assert_eq!(built(&writes).bytes(), golden);
+        let span = Span::decode(2, &golden).unwrap();
+        assert_eq!((span.transactions(), &span.writes[..]), (1, &writes[..]));
+        let expected = crate::kv::Transaction::new().when(crate::kv::Condition::present("k")).add("n", -1);
+        let first = span.proposals().next().unwrap().request;
+        assert!(
+            matches!(first, crate::kv::Request::Transact { transact, .. } if transact.transaction == expected)
+        );
+        assert!((0..golden.len()).all(|length| Span::decode(2, &golden[..length]).is_err()));
+        assert_eq!(built(&writes[..1]).only(), Some((LogTime(9), writes[0])));
     }
 
     #[test]

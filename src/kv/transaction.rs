@@ -18,6 +18,9 @@ pub const PARTS_MAX: usize = 1_024;
 pub const COUNTED_MAX: u32 = 1_024;
 /// The maximum number of pairs that all conditions of a transaction count in total.
 const COUNTED_TOGETHER_MAX: u64 = 4_096;
+/// The most bytes that the encoding adds to the keys and the value of a part. A count has two tags, a byte, two lengths, two
+/// bounds and a version.
+const PART_OVERHEAD: usize = 3 + 2 * 9 + 2 * 5 + 9;
 /// The number of digits that [`Transaction::push`] appends to a prefix.
 pub(super) const PUSHED_DIGITS: usize = 19;
 
@@ -461,6 +464,13 @@ impl Transaction {
         conditions.chain(steps).sum()
     }
 
+    /// An upper bound of its encoded length.
+    pub(super) fn length_bound(&self) -> usize {
+        let lengths =
+            self.conditions.iter().map(Condition::length).chain(self.steps.iter().map(Step::length));
+        lengths.fold(PART_OVERHEAD, |bound, length| bound + length + PART_OVERHEAD)
+    }
+
     /// Equal for equal transactions; different transactions collide with a chance of about 1 in 2^32.
     pub fn fingerprint(&self) -> Fingerprint {
         Fingerprint(codec::checksum(self))
@@ -472,7 +482,9 @@ impl Transaction {
     /// [`TransactionError`] says which limit and by how much.
     pub fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
         self.check_parts(limits)?;
-        let (length, limit) = (codec::length(self), limits.transaction_bytes());
+        let limit = limits.transaction_bytes();
+        let length =
+            Some(self.length_bound()).filter(|bound| *bound <= limit).unwrap_or_else(|| codec::length(self));
         if length > limit { Err(TransactionError::Length { length, limit }) } else { Ok(()) }
     }
 
@@ -502,7 +514,8 @@ pub(crate) fn pushed_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
 pub(crate) fn sum(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
     let text = std::str::from_utf8(value.unwrap_or(b"0")).map_err(|_| AbortReason::NoNumber)?;
     // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
-    let number = text.parse().ok().filter(|number: &i64| number.to_string() == text);
+    let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
+    let number = text.parse::<i64>().ok().filter(|_| is_canonical);
     number.ok_or(AbortReason::NoNumber)?.checked_add(by).ok_or(AbortReason::Overflow)
 }
 

@@ -9,6 +9,7 @@ use raftmap_storage::types::Position;
 
 use super::command::{Outcome, Proposal, Request};
 use super::machine::StateMachine;
+use super::operation::Operation;
 use super::transaction::{Condition, Step, Transaction};
 
 /// No key ever has this version.
@@ -38,6 +39,12 @@ impl Transaction {
             | Step::Insert { prefix: key, .. } => key,
             Step::Clear { keys } => keys.first(),
         })
+    }
+}
+
+impl Operation<'_> {
+    pub(crate) fn is_void(&self) -> bool {
+        matches!(self, Self::Transaction(it) if it.step_count == 0 && Transaction::from(*it).is_void())
     }
 }
 

@@ -1,16 +1,13 @@
-//! Writes that borrow their key and value: nothing is copied from a log entry until the map stores it.
+//! Commands that borrow their key and value: nothing is copied from a log entry until the map stores it.
 //!
-//! Most entries are writes, so this path avoids serde. It accepts exactly the writes that
+//! Most writes are commands, so this path avoids serde. It accepts exactly the commands that
 //! [`Proposal::decode`](super::Proposal::decode) accepts, and encodes the same bytes; the tests compare the two.
 
 use bytes::Bytes;
 
-use super::command::{Command, Fingerprint, LogTime, Owner, RequestId, SessionId};
+use super::command::{Command, Fingerprint};
 use super::limits::{LimitError, Limits};
 use crate::codec::{Reader, put_number, put_octets};
-
-/// The bincode tag of [`Request::Write`](super::Request::Write).
-const WRITE_TAG: u64 = 2;
 
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -90,15 +87,6 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Appends the encoding of the [`Proposal`](super::Proposal) of this write.
-    pub(crate) fn encode_proposal(&self, at: LogTime, owner: Owner, id: RequestId, out: &mut Vec<u8>) {
-        put_number(out, at.0);
-        put_number(out, WRITE_TAG);
-        out.extend_from_slice(&owner.0);
-        [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_number(out, number));
-        self.encode(out);
-    }
-
     /// See [`Command::fingerprint`].
     pub(super) fn fingerprint(&self) -> Fingerprint {
         let (kind, version) = match self.verb {
@@ -139,22 +127,4 @@ fn absorb(mut sum: u64, bytes: &[u8]) -> u64 {
     blocks.iter().for_each(|block| add(u128::from_le_bytes(*block)));
     add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
     mix(sum ^ ODD[2], bytes.len() as u64 ^ ODD[0])
-}
-
-/// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time and owner. `None` for another kind of request
-/// and for malformed bytes; `Proposal::decode` distinguishes those.
-pub(super) fn read<'a>(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Owner, RequestId, Change<'a>)> {
-    if bytes.len() > limits.proposal_bytes() {
-        return None;
-    }
-    let mut rest = Reader(bytes);
-    let at = LogTime(rest.number()?);
-    if rest.number()? != WRITE_TAG {
-        return None;
-    }
-    let owner = Owner(rest.array()?);
-    let session = SessionId(rest.number()?);
-    let id = RequestId { session, sequence: rest.number()?, acked_below: rest.number()? };
-    let change = Change::read(&mut rest)?;
-    rest.0.is_empty().then_some((at, owner, id, change))
 }

@@ -26,7 +26,7 @@ use crate::wire::members::NodeInfo;
 pub struct ClientId(pub u64);
 
 /// Identifies a client request, so that code outside the replica can respond to it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Asker {
     /// The connection for the response.
     pub client: ClientId,

@@ -15,7 +15,6 @@ mod log_growth;
 mod members;
 mod no_lead;
 mod parked;
-mod payloads;
 pub mod pending;
 mod places;
 mod private_time;
@@ -48,7 +47,6 @@ use self::lending::Loan;
 pub use self::log_growth::LogGrowth;
 use self::members::MemberRequests;
 use self::no_lead::NoLead;
-use self::payloads::Payloads;
 use self::pending::Waiting;
 use self::private_time::PrivateTime;
 pub use self::private_time::{Anchor, WallClock};
@@ -112,7 +110,6 @@ pub struct Replica {
     cleanup: Option<Cleanup>,
     no_lead: NoLead,
     rounds: Rounds,
-    payloads: Payloads,
     span: OpenSpan,
     waiting: Waiting,
     watches: Watches,
@@ -203,7 +200,6 @@ impl Replica {
             evicted: Evicted::new(sealed),
             no_lead: NoLead::default(),
             rounds: Rounds::default(),
-            payloads: Payloads::default(),
             span: OpenSpan::default(),
             waiting: Waiting::new(config.waiting_max),
             config,

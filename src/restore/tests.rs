@@ -192,7 +192,8 @@ fn agreed_span(first: u64, last: u64) -> Entry {
     for entry in (first..=last).map(agreed) {
         let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
         let Request::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
-        span.push(proposal.at, crate::kv::SpanWrite { owner, id: write.id, change: (&write.command).into() });
+        let operation = crate::kv::Operation::Command((&write.command).into());
+        span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }
     Entry::new(agreed(last).position, entry::span_of(span.count(), span.bytes()))
 }

@@ -19,7 +19,7 @@ pub use super::welcome::{ClientHello, NodeCluster, ServerHello, Welcome};
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{
-    self, BATCH_WRITES_MAX, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId,
+    self, BATCH_WRITES_MAX, Operation, Outcome, Page, Prefixed, Reply, Scan, Select, Selected, SessionId,
     SnapshotRequest, SnapshotResponse, Transact, Transacted, Versioned, WatchRequest, WatchResponse, Write,
     WriteBatch,
 };
@@ -51,6 +51,18 @@ impl Request {
     /// The ids that get a response: its own, and the following ones for the further writes of a batch.
     pub fn ids(&self) -> impl Iterator<Item = u64> + use<> {
         (self.id..=u64::MAX).take(self.count())
+    }
+
+    /// The single requests that this one stands for: itself, unless it is an [`Ask::WriteBatch`].
+    pub fn singles(self) -> Vec<Self> {
+        let Ask::WriteBatch(batch) = &self.body else { return vec![self] };
+        let asks = batch.operations().map(|(id, operation)| match operation {
+            Operation::Command(change) => Ask::Write(Write { id, command: change.into() }),
+            Operation::Transaction(transaction) => {
+                Ask::Transact(Transact { id, transaction: transaction.into() })
+            }
+        });
+        self.ids().zip(asks).map(|(id, body)| Self { id, body }).collect()
     }
 
     /// Its approximate size in memory, in bytes.
@@ -133,7 +145,8 @@ pub enum Ask {
     Init(Init),
     /// The quota of the map, and its use.
     Quota,
-    /// The same as one [`Ask::Write`] for each write of the batch, with consecutive ids from this request's id on.
+    /// The same as one [`Ask::Write`] or [`Ask::Transact`] for each write of the batch, with consecutive ids from this request's id
+    /// on. Only a server of client protocol 4 reads a batch with a transaction.
     WriteBatch(WriteBatch),
     /// This node's [`Addresses`]. Only for a node whose metrics have [`WRONG_ADDRESSES`](super::addresses::WRONG_ADDRESSES).
     Addresses,
@@ -233,14 +246,18 @@ pub struct Response {
 }
 
 impl Response {
-    /// The single responses that this one stands for: itself, unless it is an [`Answer::WrittenBatch`].
+    /// The single responses that this one stands for: itself, unless it is an [`Answer::WrittenBatch`] or an
+    /// [`Answer::TransactedBatch`].
     pub fn singles(self) -> impl Iterator<Item = Self> {
-        let (batch, single) = match self.body {
-            Ok(Answer::WrittenBatch(batch)) => (batch, None),
-            body => (Vec::new(), Some(Self { id: self.id, body })),
+        let (written, transacted, single) = match self.body {
+            Ok(Answer::WrittenBatch(batch)) => (batch, Vec::new(), None),
+            Ok(Answer::TransactedBatch(batch)) => (Vec::new(), batch, None),
+            body => (Vec::new(), Vec::new(), Some(body)),
         };
-        let written = |(id, (index, reply))| Self { id, body: Ok(Answer::Written { index, reply }) };
-        (self.id..=u64::MAX).zip(batch).map(written).chain(single)
+        let written = written.into_iter().map(|(index, reply)| Ok(Answer::Written { index, reply }));
+        let transacted =
+            transacted.into_iter().map(|(index, result)| Ok(Answer::Transacted { index, result }));
+        (self.id..=u64::MAX).zip(written.chain(transacted).chain(single)).map(|(id, body)| Self { id, body })
     }
 
     /// Whether this is the result of a write or of a `get`, and short enough for a pack. Other responses are rare or long.
@@ -255,7 +272,13 @@ impl Response {
     /// Whether this responds to a write in the client's session. Only the cluster that opened the session can do so, so the
     /// client need not check the cluster id again.
     pub fn proves_session(&self) -> bool {
-        matches!(self.body, Ok(Answer::Written { .. } | Answer::Transacted { .. } | Answer::WrittenBatch(_)))
+        matches!(
+            self.body,
+            Ok(Answer::Written { .. }
+                | Answer::Transacted { .. }
+                | Answer::WrittenBatch(_)
+                | Answer::TransactedBatch(_))
+        )
     }
 }
 
@@ -368,6 +391,11 @@ pub enum Answer {
     },
     /// The node's [`Addresses`].
     Addresses(Box<Addresses>),
+    /// As [`Answer::WrittenBatch`], with one [`Answer::Transacted`] for each element.
+    TransactedBatch(
+        #[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")]
+        Vec<(Index, Result<Transacted, Aborted>)>,
+    ),
 }
 
 impl Answer {
@@ -382,6 +410,7 @@ impl Answer {
             | Self::Snapshot { index, .. }
             | Self::Selected { index, .. } => Some(*index),
             Self::WrittenBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
+            Self::TransactedBatch(batch) => batch.iter().map(|(index, _)| *index).max(),
             Self::WatchResponse(followed) => Some(Index(followed.index)),
             Self::Digest { applied, .. } => Some(*applied),
             Self::Opened { .. }

@@ -239,6 +239,14 @@ fn write_batches() {
     check_request(Ask::WriteBatch(batch), "05120702010800016b0176020164");
     let results = vec![(Index(8), Reply::Put { version: 8 }), (Index(9), Reply::Delete { existed: true })];
     check_response(Ok(Answer::WrittenBatch(results)), "05001302080008090201");
+
+    use crate::kv::{AbortReason, Aborted, Transacted, Transaction};
+    let transactions = [Transaction::new().add("n", 1), Transaction::new()];
+    let batch = crate::kv::WriteBatch::of_transactions(first, &transactions).expect("two transactions");
+    check_request(Ask::WriteBatch(batch), "05120702010b04000103016e0200040000");
+    let done = Ok(Transacted::Done { version: 8, number: 1 });
+    let results = vec![(Index(8), done), (Index(9), Err(Aborted { step: 2, why: AbortReason::Overflow }))];
+    check_response(Ok(Answer::TransactedBatch(results)), "05001602080000080209010201");
 }
 
 #[test]
@@ -343,21 +351,27 @@ fn cluster_info_and_init() {
 #[test]
 fn hellos_of_clients_and_their_answers() {
     let id = NodeCluster::Id(ClusterUuid::from_bytes([0xab; 16]));
-    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster };
+    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, is_since_0_4: false };
+    let newest = |cluster| Welcome { is_since_0_4: true, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
+    let of_newest = format!("04{}", &with_id[2..]);
     for (hello, cluster, said, answer, read) in [
         (up_to(1), id, "0101", "0107", welcome(0, NodeCluster::Untold)),
         (up_to(2), id, "0102", "020703", welcome(3, NodeCluster::Untold)),
-        (ClientHello::OURS, NodeCluster::NoId, "0104", "03070300", welcome(3, NodeCluster::NoId)),
+        (ClientHello::OURS, NodeCluster::NoId, "0104", "04070300", newest(NodeCluster::NoId)),
         (up_to(3), id, "0103", &with_id, welcome(3, id)),
-        (ClientHello::OURS, id, "0104", &with_id, welcome(3, id)),
+        (ClientHello::OURS, id, "0104", &of_newest, newest(id)),
     ] {
-        let bytes = welcome(3, cluster).encode(&hello).expect("encodes");
+        let bytes = newest(cluster).encode(&hello).expect("encodes");
         assert_eq!([hex(&hello.encode().expect("encodes")), hex(&bytes)], [said, answer]);
         assert_eq!(Welcome::decode(&bytes), Ok(read));
     }
-    let notice = welcome(3, id).encode_notice().expect("encodes");
+    assert_eq!(
+        hex(&newest(id).encode_notice(&ClientHello::OURS).expect("encodes")),
+        format!("0002{of_newest}")
+    );
+    let notice = newest(id).encode_notice(&up_to(3)).expect("encodes");
     assert_eq!(hex(&notice), format!("0002{with_id}"));
     assert_eq!(Welcome::decode_notice(&notice), Some(welcome(3, id)));
     assert!(decode_response(&notice).is_err());

@@ -18,8 +18,9 @@ const WITH_ERA: u32 = 2;
 /// The version in which clients are also told a node's cluster id: in the welcome, and in a notice when it changes. It also has packs
 /// and write batches.
 const WITH_CLUSTER_ID: u32 = 3;
-/// The version in which a refusal at the quota says what sets it. Its welcome is that of [`WITH_CLUSTER_ID`].
-const WITH_QUOTA_SOURCE: u32 = 4;
+/// The version of release 0.4.0, in which a write batch may hold transactions, and a refusal at the quota says what sets it. Its
+/// welcome has the fields of [`WITH_CLUSTER_ID`].
+const WITH_BATCHED_TRANSACTIONS: u32 = 4;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const NOTICE: [u8; 2] = [0, 2];
 
@@ -52,6 +53,8 @@ pub struct Welcome {
     pub era: u32,
     /// Its cluster id.
     pub cluster: NodeCluster,
+    /// The node supports client protocol 4.
+    pub is_since_0_4: bool,
 }
 
 /// What a node tells a client about its cluster id.
@@ -84,7 +87,7 @@ impl From<Option<ClusterUuid>> for NodeCluster {
 
 impl ClientHello {
     /// The hello that this build sends.
-    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_QUOTA_SOURCE };
+    pub const OURS: Self = Self { protocol_min: PROTOCOL, protocol_max: WITH_BATCHED_TRANSACTIONS };
 
     /// Whether the client understands cluster ids and notices.
     pub fn takes_cluster_id(&self) -> bool {
@@ -97,7 +100,7 @@ impl ClientHello {
         if !self.takes_cluster_id() {
             // Of the refusals that such a client knows, only this one is final and keeps a write in doubt if it was.
             *refusal = Refusal::NoSpace;
-        } else if self.protocol_max < WITH_QUOTA_SOURCE {
+        } else if self.protocol_max < WITH_BATCHED_TRANSACTIONS {
             *refusal = Refusal::QuotaExceeded { used, quota };
         }
     }
@@ -148,26 +151,47 @@ impl Welcome {
         if !hello.takes_cluster_id() || self.cluster == NodeCluster::Untold {
             return super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX);
         }
-        super::encode("server hello", &(said(WITH_CLUSTER_ID), self.era, self.cluster.id()), HELLO_MAX)
+        let newest = if self.is_since_0_4 { WITH_BATCHED_TRANSACTIONS } else { WITH_CLUSTER_ID };
+        super::encode(
+            "server hello",
+            &(said(newest.min(hello.protocol_max)), self.era, self.cluster.id()),
+            HELLO_MAX,
+        )
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        if let Ok((ServerHello { protocol: WITH_CLUSTER_ID, node }, era, id)) =
-            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
+        if let Ok((
+            ServerHello { protocol: protocol @ (WITH_CLUSTER_ID | WITH_BATCHED_TRANSACTIONS), node },
+            era,
+            id,
+        )) = codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
         {
-            return Ok(Self { node, era, cluster: id.into() });
+            return Ok(Self {
+                node,
+                era,
+                cluster: id.into(),
+                is_since_0_4: protocol == WITH_BATCHED_TRANSACTIONS,
+            });
         }
-        let cluster = NodeCluster::Untold;
+        let (cluster, is_since_0_4) = (NodeCluster::Untold, false);
         match codec::decode(bytes, HELLO_MAX) {
-            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era, cluster }),
-            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster }),
+            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => {
+                Ok(Self { node, era, cluster, is_since_0_4 })
+            }
+            _ => ServerHello::decode(bytes).map(|hello| Self {
+                node: hello.node,
+                era: 0,
+                cluster,
+                is_since_0_4,
+            }),
         }
     }
 
-    /// Encodes the welcome as a notice: a frame among the responses, which replaces the connection's welcome.
-    pub fn encode_notice(&self) -> Result<Bytes, WireError> {
-        Ok([&NOTICE[..], &self.encode(&ClientHello::OURS)?].concat().into())
+    /// Encodes the welcome as a notice for a client that sent `hello`: a frame among the responses, which replaces the
+    /// connection's welcome.
+    pub fn encode_notice(&self, hello: &ClientHello) -> Result<Bytes, WireError> {
+        Ok([&NOTICE[..], &self.encode(hello)?].concat().into())
     }
 
     /// Decodes a notice. `None`: the frame is not a notice.

@@ -144,8 +144,9 @@ pub(crate) struct Place {
 impl Place {
     /// What the server last reported about its cluster.
     pub(in crate::clerk) fn info(&self) -> ServerInfo {
-        let Welcome { era, cluster, .. } = lock(&self.line.clerks).notice.unwrap_or(self.line.welcome);
-        ServerInfo { era: Some(era), cluster }
+        let Welcome { era, cluster, is_since_0_4, .. } =
+            lock(&self.line.clerks).notice.unwrap_or(self.line.welcome);
+        ServerInfo { era: Some(era), cluster, is_since_0_4 }
     }
 
     /// Stops the connection from assigning further slots.

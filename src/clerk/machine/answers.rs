@@ -28,7 +28,18 @@ impl Machine {
             Ok(_) | Err(_) => self.servers.heard(self.now, server),
         }
         match response.body {
-            Ok(Answer::WrittenBatch(results)) => self.batch_written(server, response.id, results),
+            Ok(Answer::WrittenBatch(results)) => {
+                self.batch_written(server, response.id, results, |index, reply| Answer::Written {
+                    index,
+                    reply,
+                })
+            }
+            Ok(Answer::TransactedBatch(results)) => {
+                self.batch_written(server, response.id, results, |index, result| Answer::Transacted {
+                    index,
+                    result,
+                })
+            }
             body => self.single_response(server, response.id, body),
         }
         self.pump();

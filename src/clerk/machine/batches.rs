@@ -1,4 +1,4 @@
-//! Write batches: concurrent writes share one request, one timer and one response.
+//! Write batches: concurrent commands and transactions share one request, one timer and one response.
 //!
 //! A batch is only a compact form of writes that are each on their first attempt, with consecutive call ids, request ids and
 //! sequence numbers. It handles nothing but their success. Whatever else concerns one of its writes, such as a refusal, a timer, a
@@ -11,13 +11,13 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{self, Call, State, What};
+use super::calls::{Call, Change, State, What};
 use super::servers::SILENCE;
 use super::{CALLS_MAX, CallId, Ending, Machine, Output, ServerId};
-use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Change, Reply, RequestId, WriteBatch};
+use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Operation, RequestId, Unencoded, WriteBatch};
 use crate::wire::client::{Answer, Ask, Request};
 
-/// A write whose key and value are longer goes alone, which saves copying them.
+/// A write whose keys and values are longer goes alone, which saves copying them.
 pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
 
 /// How long after a response to several writes the next ones count as concurrent.
@@ -111,26 +111,27 @@ impl Machine {
         &mut self,
         now: Duration,
         deadline: Duration,
-        change: Change<'_>,
+        write: Unencoded<'_>,
     ) -> Option<CallId> {
         let (now, server) = (self.now.max(now), self.servers.current());
         let is_in_flight = |id| !self.calls.get(id).is_some_and(Call::is_parked);
         let is_concurrent =
             now < self.batches.expects_several_until || self.numbers.highest().is_some_and(is_in_flight);
-        let suits = change.key.len() + change.value.len() <= BATCHED_BYTES_MAX && deadline > now + SILENCE;
+        let is_known = matches!(write, Unencoded::Command(_)) || self.servers.is_since_0_4(server);
+        let suits = is_known && write.length() <= BATCHED_BYTES_MAX && deadline > now + SILENCE;
         if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
             return None;
         }
         let id = CallId(self.next_call);
         let number = self.numbers.draw(id)?;
         (self.now, self.next_call) = (now, id.0 + 1);
-        if !self.batches.commands.has_room(change) {
+        if !self.batches.commands.push(write) {
             self.flush();
+            self.batches.commands.push(write);
         }
         let head = || Head { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
-        self.batches.commands.push(change);
         self.batches.is_timed =
             self.batches.is_timed && self.batches.writes > 0 || !self.waits_for_ever(deadline);
         self.batches.writes += 1;
@@ -150,12 +151,18 @@ impl Machine {
     }
 
     /// Ends the writes whose requests have the ids from `first` on.
-    pub(super) fn batch_written(&mut self, server: ServerId, first: u64, results: Vec<(Index, Reply)>) {
+    pub(super) fn batch_written<R>(
+        &mut self,
+        server: ServerId,
+        first: u64,
+        results: Vec<(Index, R)>,
+        answer: impl Fn(Index, R) -> Answer,
+    ) {
         if results.len() > 1 {
             self.batches.expects_several_until = self.now + EXPECTED_WITHIN;
         }
-        for (request, (index, reply)) in (first..=u64::MAX).zip(results) {
-            let answer = Answer::Written { index, reply };
+        for (request, (index, result)) in (first..=u64::MAX).zip(results) {
+            let answer = answer(index, result);
             match self.take_batched(request) {
                 Some(id) => {
                     self.saw_in_response(index);
@@ -209,10 +216,15 @@ impl Machine {
         let Some(Sent { head, first_request, batch, ended }) = self.batches.sent.remove(at) else { return };
         sometimes!("a write batch was split into single calls");
         self.batches.writes -= batch.count() - ended;
-        for (place, (write, deadline)) in (0..).zip(batch.writes().zip(head.deadlines)).skip(ended) {
+        for (place, ((number, operation), deadline)) in
+            (0..).zip(batch.operations().zip(head.deadlines)).skip(ended)
+        {
             let (id, request) = (CallId(head.first_call + place), first_request + place);
-            let what = What::Write { number: Some(write.id), change: calls::Change::Command(write.command) };
-            let mut call = Call::new(what, deadline);
+            let change = match operation {
+                Operation::Command(change) => Change::Command(change.into()),
+                Operation::Transaction(transaction) => Change::Transaction(transaction.into()),
+            };
+            let mut call = Call::new(What::Write { number: Some(number), change }, deadline);
             call.is_bound = true;
             call.attempts.push(request);
             self.requests.insert(request, id);

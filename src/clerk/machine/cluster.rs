@@ -33,6 +33,8 @@ pub struct ServerInfo {
     pub era: Option<u32>,
     /// The server's cluster id.
     pub cluster: NodeCluster,
+    /// The server supports client protocol 4.
+    pub is_since_0_4: bool,
 }
 
 /// The client's current cluster.
@@ -156,6 +158,7 @@ impl Machine {
         self.cluster.id = info.cluster.id().or(self.cluster.id);
         self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
         self.servers.set_cluster(server, info.cluster);
+        self.servers.set_since_0_4(server, info.is_since_0_4);
         self.link_up(self.now, server);
     }
 
@@ -223,7 +226,7 @@ impl Machine {
             && members.era > self.cluster.era
             && self.servers.cluster(server) == NodeCluster::Untold
         {
-            let info = ServerInfo { era: Some(members.era), cluster: NodeCluster::Untold };
+            let info = ServerInfo { era: Some(members.era), ..ServerInfo::default() };
             self.identify(self.now, server, info);
         }
         self.cluster.is_used |=

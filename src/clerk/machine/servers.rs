@@ -141,6 +141,8 @@ struct Server {
     cluster: NodeCluster,
     /// The server's welcome was of client protocol 3 or later.
     is_since_0_3: bool,
+    /// Or of client protocol 4 or later.
+    is_since_0_4: bool,
     /// The latest connection was closed because of the server's cluster: late responses are ignored.
     is_refused: bool,
 }
@@ -166,6 +168,7 @@ impl Server {
             unreached: None,
             cluster: NodeCluster::Untold,
             is_since_0_3: false,
+            is_since_0_4: false,
             is_refused: false,
         }
     }
@@ -433,6 +436,16 @@ impl Servers {
     /// Whether the server can decode the requests that version 0.3.0 added.
     pub fn is_since_0_3(&self, server: ServerId) -> bool {
         self.list.get(server.0).is_some_and(|server| server.is_since_0_3)
+    }
+
+    /// Records whether the server supports client protocol 4.
+    pub fn set_since_0_4(&mut self, server: ServerId, is_since_0_4: bool) {
+        self.list.get_mut(server.0).into_iter().for_each(|found| found.is_since_0_4 = is_since_0_4);
+    }
+
+    /// Whether the server can decode the requests that version 0.4.0 added.
+    pub fn is_since_0_4(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_since_0_4)
     }
 
     /// Ignores the server's responses until its next connection is accepted.

@@ -9,6 +9,7 @@ use super::*;
 use crate::clerk::connection::link::Connector;
 use crate::clerk::machine::ServerInfo;
 use crate::clerk::{Clerk, ConnectOptions, LinkEvents};
+use crate::kv::{Condition, Transacted, Transaction};
 use crate::wire::client::NodeCluster;
 use crate::wire::cluster::ClusterUuid;
 
@@ -27,10 +28,14 @@ struct Twins {
     era: u8,
     /// The writes that were sent in batches.
     batched: usize,
+    /// The transactions among them.
+    transactions: usize,
 }
 
-/// The last of three servers is of an earlier release.
+/// The last of three servers knows no batches.
 const OLD: ServerId = ServerId(2);
+/// The one before it knows only batches of commands.
+const OF_0_3: ServerId = ServerId(1);
 
 /// Begins a call. The first kinds cannot join a batch.
 fn begin(machine: &mut Machine, now: Duration, kind: usize) -> CallId {
@@ -38,6 +43,10 @@ fn begin(machine: &mut Machine, now: Duration, kind: usize) -> CallId {
         0 => machine.read(now, now + ms(1_000), Query::Len, Reads::Newest),
         1 => machine.write(now, now + ms(100), put("hurried")),
         2 => machine.write(now, now + ms(1_000), put(&"long".repeat(2_000))),
+        200.. => {
+            let transaction = Transaction::new().when(Condition::at("k", kind as u64)).add("n", -1);
+            machine.transact(now, now + ms(10 * kind as u64), transaction)
+        }
         _ => machine.write(now, now + ms(100 + 10 * kind as u64), put(&"abc".repeat(kind))),
     }
 }
@@ -58,6 +67,7 @@ impl Twins {
             burst,
             era: 0,
             batched: 0,
+            transactions: 0,
         }
     }
 
@@ -80,8 +90,10 @@ impl Twins {
                 };
                 assert_ne!(server, OLD, "seed {}", self.seed);
                 self.batched += batch.count();
-                let single = |(id, write)| Output::Send(server, Request { id, body: Ask::Write(write) });
-                outputs.extend((id..).zip(batch.writes()).map(single));
+                assert!(server != OF_0_3 || batch.transactions() == 0, "seed {}", self.seed);
+                self.transactions += batch.transactions();
+                let singles = Request { id, body: Ask::WriteBatch(batch) }.singles();
+                outputs.extend(singles.into_iter().map(|single| Output::Send(server, single)));
             }
             (calls, outputs, machine.wake_at(), machine.calls_under_way(), machine.seen())
         });
@@ -112,7 +124,8 @@ impl Twins {
         let Some((server, first)) = self.unanswered.get(at).cloned() else { return };
         let (index, most) = (Index(first.id), 1 + self.below(128));
         let follows = |((to, request), id): &(&(ServerId, Request), u64)| {
-            (*to, request.id) == (server, *id) && matches!(request.body, Ask::Write(_))
+            (*to, request.id) == (server, *id)
+                && std::mem::discriminant(&request.body) == std::mem::discriminant(&first.body)
         };
         let count = self.unanswered[at..].iter().zip(first.id..).take(most).take_while(follows).count();
         let leader = Some((NodeId(1), address(1 + self.below(3) as u16)));
@@ -130,6 +143,10 @@ impl Twins {
                 let result = |version| (Index(version), Reply::Put { version });
                 (Ok(Answer::WrittenBatch((first.id..).take(count).map(result).collect())), count)
             }
+            (None, Ask::Transact(_)) => {
+                let result = |version| (Index(version), Ok(Transacted::Done { version, number: -1 }));
+                (Ok(Answer::TransactedBatch((first.id..).take(count).map(result).collect())), count)
+            }
             (None, _) => (Ok(Answer::Len { index, pairs: 0 }), 1),
         };
         self.unanswered.drain(at..at + count);
@@ -141,7 +158,7 @@ impl Twins {
     fn identify(&mut self, server: ServerId) {
         let id: ClusterUuid = format!("{:032x}", 1 + self.era).parse().unwrap();
         let cluster = if server == OLD { NodeCluster::Untold } else { NodeCluster::Id(id) };
-        let info = ServerInfo { era: Some(self.era.into()), cluster };
+        let info = ServerInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
         self.each(|machine, now| machine.identify(now, server, info));
     }
 
@@ -187,15 +204,16 @@ fn batches_change_no_request_no_outcome_and_no_timer() {
     let batched = (0..300).map(|seed| {
         let mut twins = Twins::new(seed);
         (0..150).for_each(|_| twins.step());
-        twins.batched
+        (twins.batched, twins.transactions)
     });
-    assert!(batched.sum::<usize>() > 10_000);
+    let (writes, transactions) = batched.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
+    assert!(writes > 10_000 && transactions > 1_000, "{writes}, {transactions}");
 }
 
 #[test]
 fn a_write_without_concurrent_ones_leaves_at_once() {
     let mut machine = connected();
-    machine.identify(ms(5), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId });
+    machine.identify(ms(5), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true });
     machine.use_batches(true);
     machine.write(ms(10), ms(1_000), put("alone"));
     assert_eq!(number(&sent(&mut machine, A)), (7, 2, 2));
@@ -223,7 +241,11 @@ struct Recorder {
 
 impl LocalServer for Recorder {
     fn info(&self) -> ServerInfo {
-        ServerInfo { era: Some(0), cluster: NodeCluster::Id(ClusterUuid::from_bytes([1; 16])) }
+        ServerInfo {
+            era: Some(0),
+            cluster: NodeCluster::Id(ClusterUuid::from_bytes([1; 16])),
+            is_since_0_4: true,
+        }
     }
 
     fn send(&self, request: Request) -> Handed {

@@ -8,15 +8,15 @@ use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
-const EMPTY: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::NoId };
-const RELEASED: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::Untold };
+const EMPTY: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: false };
+const RELEASED: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::Untold, is_since_0_4: false };
 
 fn id(byte: u8) -> ClusterUuid {
     ClusterUuid::from_bytes([byte; 16])
 }
 
 fn of(byte: u8, era: u32) -> ServerInfo {
-    ServerInfo { era: Some(era), cluster: NodeCluster::Id(id(byte)) }
+    ServerInfo { era: Some(era), cluster: NodeCluster::Id(id(byte)), is_since_0_4: false }
 }
 
 /// Three servers; the first is connected, belongs to cluster 1, and has opened session 7.

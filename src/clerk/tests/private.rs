@@ -10,7 +10,7 @@ fn unopened() -> Machine {
     let mut machine = Machine::new(vec![local()], 4);
     machine.make_private();
     machine.use_batches(true);
-    machine.identify(ms(0), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId });
+    machine.identify(ms(0), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true });
     machine
 }
 

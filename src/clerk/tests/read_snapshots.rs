@@ -6,7 +6,11 @@ use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
 use crate::wire::client::NodeCluster;
 
 fn up(machine: &mut Machine, at: u64, server: ServerId) {
-    machine.identify(ms(at), server, ServerInfo { era: None, cluster: NodeCluster::NoId });
+    machine.identify(
+        ms(at),
+        server,
+        ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
+    );
 }
 
 /// A call that has asked A for a snapshot. B is connected too.

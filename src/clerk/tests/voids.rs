@@ -18,7 +18,7 @@ fn refused_in_doubt(refusal: &Refusal) -> (Machine, CallId, Request) {
     sent(&mut machine, A);
     machine.link_down(ms(11), A);
     machine.outputs();
-    machine.identify(ms(12), B, ServerInfo { era: None, cluster: NodeCluster::NoId });
+    machine.identify(ms(12), B, ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true });
     let second = sent(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
     let void = sent(&mut machine, B);
@@ -80,7 +80,7 @@ fn a_void_whose_response_is_lost_is_sent_again() {
     let (mut machine, call, _) = refused_in_doubt(&QUOTA);
     machine.tick(ms(5_000));
     assert_eq!(ended(&mut machine, call), Ending::Unknown);
-    machine.identify(ms(5_001), B, ServerInfo { era: None, cluster: NodeCluster::NoId });
+    machine.identify(ms(5_001), B, ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true });
     machine.resume(ms(5_002), call, ms(9_000));
     let again = sent(&mut machine, B);
     respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));

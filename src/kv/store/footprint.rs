@@ -3,6 +3,7 @@
 use super::pairs::Pairs;
 use crate::kv::command::Request;
 use crate::kv::machine::StateMachine;
+use crate::kv::operation::Operation;
 use crate::kv::query::history::Effect;
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::transaction::{Condition, PUSHED_DIGITS};
@@ -59,23 +60,16 @@ impl Pairs {
     }
 }
 
-impl Change<'_> {
-    /// See [`Request::growth_bound`].
+impl Operation<'_> {
+    /// An upper bound of this write's [`Growth`], whatever the map holds.
     pub(crate) fn growth_bound(&self) -> u64 {
-        if self.verb == Verb::Delete { 0 } else { (self.key.len() + self.value.len()) as u64 + PAIR_BYTES }
-    }
-}
-
-impl Request {
-    /// An upper bound of this request's [`Growth`], whatever the map holds.
-    pub fn growth_bound(&self) -> u64 {
         match self {
-            Self::Write { write, .. } => Change::from(&write.command).growth_bound(),
-            Self::Transact { transact, .. } => {
+            Self::Command(Change { verb: Verb::Delete, .. }) => 0,
+            Self::Command(_) => self.length() as u64 + PAIR_BYTES,
+            Self::Transaction(transaction) => {
                 let each = PAIR_BYTES + TTL_BYTES + NUMBER_DIGITS + 3 * PUSHED_DIGITS as u64;
-                transact.transaction.steps.iter().map(|step| 3 * step.length() as u64 + each).sum()
+                transaction.steps().map(|step| 3 * step.length() as u64 + each).sum()
             }
-            Self::Open { .. } | Self::Close { .. } | Self::Tick => 0,
         }
     }
 }

@@ -55,13 +55,16 @@ impl Ttls {
 
     /// Sets the expiry time of `key`; `None` removes its TTL.
     pub(in crate::kv) fn set(&mut self, key: &[u8], end: Option<LogTime>) {
-        if let Some(before) = self.ends.remove(key) {
+        let before = match end {
+            Some(end) => self.ends.insert(Key::copy(key), end),
+            None => self.ends.remove(key),
+        };
+        if let Some(before) = before {
             self.queue.remove(&(before, Key::copy(key)));
             self.key_bytes -= key.len() as u64;
             self.leased.remove(key);
         }
         if let Some(end) = end {
-            self.ends.insert(Key::copy(key), end);
             self.queue.insert((end, Key::copy(key)));
             self.key_bytes += key.len() as u64;
         }

@@ -8,7 +8,7 @@ mod formats;
 mod model;
 mod naive;
 mod pages;
-mod puts;
+mod plain;
 mod read_snapshots;
 mod scans;
 mod sessions;

@@ -1,11 +1,11 @@
-//! Transactions of plain puts that are read in place, against the same proposals through serde and the overlay.
+//! Transactions that run in place, against the same proposals through serde and the overlay.
 
 use std::time::Duration;
 
 use raftmap_storage::random::SplitMix64;
 
 use super::*;
-use crate::kv::puts::Puts;
+use crate::kv::operation::{Operation, WriteRef};
 use crate::kv::store::page::PAGE_BYTES;
 use crate::kv::store::pairs::Pairs;
 
@@ -18,7 +18,7 @@ fn encoded(proposal: &Proposal) -> Vec<u8> {
 }
 
 /// Runs of ascending keys, in gaps and over existing keys; shuffled and repeated keys; and a few steps that only the overlay has.
-fn transaction(below: &mut impl FnMut(u64) -> u64) -> Transaction {
+fn transaction(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
     let (mut number, stride, longest) =
         (below(20_000), 1 + below(40), [1, 60, 300, 1_200][below(4) as usize]);
     let (is_shuffled, is_plain) = (below(4) == 0, below(4) > 0);
@@ -34,14 +34,53 @@ fn transaction(below: &mut impl FnMut(u64) -> u64) -> Transaction {
     })
 }
 
+/// A few conditions and steps of every kind, on a few keys.
+fn mixed(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
+    let all = (0..below(5)).fold(Transaction::new(), |all, _| {
+        let (key, ttl) = (format!("k{}", below(8)), Duration::from_millis(below(40)));
+        let value = ["7", "999", "-0", "+1", "07", "-3", "", "long"][below(8) as usize];
+        match below(26) {
+            0..3 => all.put(key, value),
+            3..6 => all.put_for(key, value, ttl),
+            6..8 => all.replace(key, value),
+            8..11 => all.delete(key),
+            11..14 => all.add(key, [1, -8, i64::MAX][below(3) as usize]),
+            14..16 => all.add_for(key, 1, ttl),
+            16..18 => all.touch(key, ttl),
+            18 => all.keep(key),
+            19 => all.push_for(key, value, ttl),
+            20 => all.push(key, value),
+            21 => all.append(key, value),
+            22 => all.clear(Keys::prefix(key)),
+            23 => all.when(Condition::absent(key)),
+            _ => all.when(Condition::present(key)),
+        }
+    });
+    if below(3) == 0 { all.of_lease() } else { all }
+}
+
 #[test]
 fn puts_in_place_have_the_outcome_the_changes_and_the_state_of_the_overlay() {
+    assert!(compare(LIMITS, 1_000, transaction).pairs.tree.checked_branches() > 10);
+}
+
+#[test]
+fn plain_steps_have_the_outcome_the_changes_and_the_state_of_the_overlay() {
+    compare(Limits { key_bytes: 64, value_bytes: 3, ..LIMITS }, 3_000, mixed);
+}
+
+/// Applies drawn transactions in both ways. Returns the map.
+fn compare(
+    limits: Limits,
+    steps: u64,
+    transaction: fn(&mut dyn FnMut(u64) -> u64) -> Transaction,
+) -> StateMachine {
     let mut random = SplitMix64(1);
     let mut below = move |bound: u64| random.draw() % bound;
-    let (mut in_place, mut decoded) = (Log::new(LIMITS), Log::new(LIMITS));
+    let (mut in_place, mut decoded) = (Log::new(limits), Log::new(limits));
     let (session, _) = (in_place.open(0, ALICE), decoded.open(0, ALICE));
     let (mut taken, mut images, mut last) = (0, Vec::new(), Transaction::new());
-    for step in 1..1_000 {
+    for step in 1..steps {
         // A retry, or another transaction under the last number.
         let sequence = if below(10) == 0 { step - 1 } else { step };
         if sequence == step || below(2) == 0 {
@@ -50,14 +89,16 @@ fn puts_in_place_have_the_outcome_the_changes_and_the_state_of_the_overlay() {
         let request = transact(session, (sequence, step - 1), last.clone());
         let (proposal, position) = (Proposal { at: LogTime(step), request }, in_place.next());
         let bytes = encoded(&proposal);
-        if bytes.len() > LIMITS.proposal_bytes() {
-            assert!(Puts::read(&bytes, &LIMITS).is_none());
+        let Some((_, WriteRef { operation: Operation::Transaction(read), .. })) =
+            WriteRef::read_proposal(&bytes, &limits)
+        else {
+            assert!(bytes.len() > limits.proposal_bytes());
             continue;
-        }
-        if let Some(puts) = Puts::read(&bytes, &LIMITS) {
-            assert_eq!(puts.fingerprint, last.fingerprint());
-            taken += 1;
-        }
+        };
+        let mut trial = in_place.map.pairs.clone();
+        let plain =
+            trial.transact_in_place(read, step, LogTime(step), &limits, &mut |_: &[u8], _: Effect<'_>| {});
+        taken += u64::from(matches!(plain, Some(Transacted::Done { .. })));
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         let change = |key: &[u8], effect: Effect<'_>| match effect {
             Effect::Stored(value) => (key.to_vec(), Some(value.to_vec())),
@@ -68,39 +109,18 @@ fn puts_in_place_have_the_outcome_the_changes_and_the_state_of_the_overlay() {
         let mut observer = |key: &[u8], effect: Effect<'_>| theirs.push(change(key, effect));
         assert_eq!(outcome, Ok(decoded.map.apply_decoded(position, proposal, &mut observer)), "step {step}");
         assert_eq!((ours, in_place.map.footprint()), (theirs, decoded.map.footprint()), "step {step}");
+        assert!(in_place.map.leased().eq(decoded.map.leased()), "step {step}");
         if step % 200 == 0 {
             images.push((in_place.map.image(), decoded.map.digest()));
         }
     }
-    assert!(taken > 500, "{taken}");
+    assert!(taken > steps / 3, "{taken}");
     assert!(images.iter().all(|(image, digest)| image.digest() == *digest));
     assert_eq!(in_place.map.digest(), decoded.map.digest());
-    assert!(in_place.map.pairs.tree.checked_branches() > 10);
     for pair in decoded.map.pairs.within(&Keys::all()) {
         assert_eq!(in_place.map.pairs.find(pair.key), Some(pair));
     }
-}
-
-#[test]
-fn only_what_serde_decodes_is_read_in_place() {
-    let puts = Transaction::new().put("b", [7; 300]).put("a", "");
-    let bytes = encoded(&Proposal { at: LogTime(300), request: transact(SessionId(1), (2, 1), puts) });
-    let check = |bytes: &[u8]| {
-        let Some(puts) = Puts::read(bytes, &LIMITS) else { return };
-        let request = Proposal::decode(bytes, &LIMITS).unwrap().request;
-        assert_eq!(
-            (request.id(), request.fingerprint()),
-            (Some((puts.owner, puts.id)), Some(puts.fingerprint))
-        );
-    };
-    assert!(Puts::read(&bytes, &LIMITS).is_some());
-    check(&[&bytes[..], &[0]].concat());
-    for at in 0..bytes.len() {
-        check(&bytes[..at]);
-        for byte in [0, 1, 2, 4, 251, 253, 255] {
-            check(&[&bytes[..at], &[byte], &bytes[at + 1..]].concat());
-        }
-    }
+    in_place.map
 }
 
 #[test]

@@ -1,32 +1,32 @@
 //! Writes read from their entries: what [`Proposal::decode`] reads and refuses, byte for byte.
 
 use super::*;
-use crate::kv::write::{self, Change};
+use crate::kv::operation::WriteRef;
 
 /// Around every length that a number may have.
 const NUMBERS: [u64; 8] = [0, 250, 251, 0xFFFF, 0x1_0000, 0xFFFF_FFFF, 0x1_0000_0000, u64::MAX];
 
+const ROOMY: Limits = Limits { key_bytes: 64, value_bytes: 64, ..SMALL };
+
 /// Both readers say the same of these bytes.
 fn check(bytes: &[u8]) {
-    let decoded = Proposal::decode(bytes, &SMALL);
-    let expected = match &decoded {
-        Ok(Proposal { at, request: Request::Write { owner, write } }) => {
-            Some((*at, *owner, write.id, Change::from(&write.command)))
+    let expected = Proposal::decode(bytes, &ROOMY).ok().filter(|it| it.request.id().is_some());
+    let read = WriteRef::read_proposal(bytes, &ROOMY);
+    assert_eq!(read.map(|(at, write)| Proposal { at, request: write.into() }), expected, "{bytes:?}");
+    let Some(((at, write), Proposal { request, .. })) = read.zip(expected) else { return };
+    assert_eq!(write.payload(1, at), [&[1], bytes].concat());
+    assert_eq!(Some(write.operation.fingerprint()), request.fingerprint());
+    if let Request::Transact { transact: Transact { transaction, .. }, .. } = request {
+        assert!(write.operation.length() <= transaction.length_bound());
+        for limits in [SMALL, ROOMY, Limits { key_bytes: 20, value_bytes: 1, ..SMALL }] {
+            assert_eq!(write.operation.check(&limits), transaction.check(&limits), "{transaction:?}");
         }
-        Ok(_) | Err(_) => None,
-    };
-    assert_eq!(write::read(bytes, &SMALL), expected, "{bytes:?}");
-    if let Some((at, owner, id, change)) = expected {
-        let mut encoded = Vec::new();
-        change.encode_proposal(at, owner, id, &mut encoded);
-        assert_eq!(encoded, bytes);
-        assert_eq!(Change::from(&Command::from(change)), change);
     }
 }
 
 fn encoded(at: u64, request: Request) -> Vec<u8> {
     let mut out = Vec::new();
-    Proposal { at: LogTime(at), request }.encode_into(&mut out, &SMALL).unwrap();
+    Proposal { at: LogTime(at), request }.encode_into(&mut out, &ROOMY).unwrap();
     out
 }
 
@@ -40,13 +40,29 @@ fn writes() -> Vec<Vec<u8>> {
             Write { id: RequestId { session, sequence: number.rotate_left(8), acked_below }, command };
         encoded(number, Request::Write { owner: ALICE, write })
     };
-    commands.map(write).collect()
+    let transact = |transaction| encoded(300, transact(SessionId(1), (2, 1), transaction));
+    commands.map(write).chain(transactions().map(transact)).collect()
+}
+
+/// Every kind of condition and step.
+fn transactions() -> [Transaction; 6] {
+    let (new, ttl) = (Transaction::new, std::time::Duration::from_millis(300));
+    let range = |end: Option<&str>| Keys::Range { start: bytes("a"), end: end.map(bytes) };
+    let count = |keys, most| Condition::Count { keys, pairs: 1..=most, since: 300 };
+    [
+        new().when(Condition::at("a", 300)).when(Condition::present("b")).when(Condition::holds("c", "d")),
+        new().when(count(Keys::prefix("p"), 1_024)).when(count(range(Some("z")), 70_000)),
+        new().put("a", "b").put_for("c", "de", ttl).append("f", "g").replace("h", "i").delete("j"),
+        new().add("a", i64::MIN).add_for("b", 200, ttl).add("c", i64::MAX),
+        new().push("", "a").push_for("b/", "", ttl).touch("c", ttl).keep("d"),
+        new().clear(Keys::prefix("")).clear(range(None)).clear(range(Some("z"))),
+    ]
 }
 
 #[test]
 fn every_write_is_read_and_nothing_else() {
     for bytes in writes() {
-        assert!(write::read(&bytes, &SMALL).is_some(), "{bytes:?}");
+        assert!(WriteRef::read_proposal(&bytes, &ROOMY).is_some(), "{bytes:?}");
         check(&bytes);
     }
     let (owner, session) = (ALICE, SessionId(7));
@@ -75,7 +91,7 @@ fn both_readers_refuse_the_same_bytes() {
 
 #[test]
 fn a_write_over_the_limit_is_refused_by_both() {
-    let value = Bytes::from(vec![1; SMALL.proposal_bytes()]);
+    let value = Bytes::from(vec![1; ROOMY.proposal_bytes()]);
     let write = Write {
         id: RequestId { session: SessionId(1), sequence: 1, acked_below: 1 },
         command: Command::Put { key: bytes("k"), value },
@@ -84,7 +100,21 @@ fn a_write_over_the_limit_is_refused_by_both() {
     let proposal = Proposal { at: LogTime(1), request: Request::Write { owner: ALICE, write } };
     proposal.encode_into(&mut out, &Limits::default()).unwrap();
     check(&out);
-    assert!(write::read(&out, &Limits::default()).is_some());
+    assert!(WriteRef::read_proposal(&out, &Limits::default()).is_some());
+}
+
+#[test]
+fn a_list_of_too_many_parts_is_refused_by_both() {
+    for steps in [PARTS_MAX, PARTS_MAX + 1] {
+        let transaction = (0..steps).fold(Transaction::new(), |all, _| all.delete("k"));
+        let (mut out, limits) = (Vec::new(), Limits::default());
+        Proposal { at: LogTime(1), request: transact(SessionId(1), (1, 1), transaction) }
+            .encode_into(&mut out, &limits)
+            .unwrap();
+        let are_read =
+            [WriteRef::read_proposal(&out, &limits).is_some(), Proposal::decode(&out, &limits).is_ok()];
+        assert_eq!(are_read, [steps == PARTS_MAX; 2]);
+    }
 }
 
 #[test]

@@ -122,7 +122,7 @@ struct ClerkLink {
 
 impl LocalServer for ClerkLink {
     fn info(&self) -> ServerInfo {
-        ServerInfo { cluster: self.shared.cluster_id().into(), era: self.shared.era() }
+        ServerInfo { cluster: self.shared.cluster_id().into(), era: self.shared.era(), is_since_0_4: true }
     }
 
     fn connect(&self, responses: mpsc::UnboundedSender<Response>) -> Option<Arc<dyn LocalServer>> {

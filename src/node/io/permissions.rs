@@ -5,7 +5,7 @@ use raftmap_net::Role;
 use raftmap_net::identity::Rights;
 use raftmap_storage::types::NodeId;
 
-use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Step, Wanted};
+use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Operation, Step, Transaction, Wanted};
 use crate::raft::membership::request::AdminRequest;
 use crate::wire::client::{Ask, Query, Refusal};
 
@@ -47,14 +47,14 @@ impl Permissions {
                 limited.map_or(Ok(()), |limited| limited.key(write.command.key(), Access::Write))
             }
             Ask::WriteBatch(batch) => limited.map_or(Ok(()), |limited| {
-                batch.changes().try_for_each(|(_, change)| limited.key(change.key, Access::Write))
+                batch.operations().try_for_each(|(_, operation)| match operation {
+                    Operation::Command(change) => limited.key(change.key, Access::Write),
+                    Operation::Transaction(transaction) => limited.transaction(&transaction.into()),
+                })
             }),
-            Ask::Transact(transact) => limited.map_or(Ok(()), |limited| {
-                let (conditions, steps) = transact.transaction.parts();
-                limited
-                    .conditions(conditions)
-                    .and_then(|()| steps.iter().try_for_each(|step| limited.step(step)))
-            }),
+            Ask::Transact(transact) => {
+                limited.map_or(Ok(()), |limited| limited.transaction(&transact.transaction))
+            }
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => {
                 limited.map_or(Ok(()), |limited| limited.query(query))
             }
@@ -114,6 +114,11 @@ impl Limited<'_> {
                 scan.map_or(Ok(()), |scan| self.range(&scan.keys, Access::Read))
             }
         }
+    }
+
+    fn transaction(self, transaction: &Transaction) -> Result<(), Refusal> {
+        let (conditions, steps) = transaction.parts();
+        self.conditions(conditions).and_then(|()| steps.iter().try_for_each(|step| self.step(step)))
     }
 
     fn conditions(self, conditions: &[Condition]) -> Result<(), Refusal> {
@@ -235,6 +240,22 @@ mod tests {
                 let ask = Ask::Stale(Query::Snapshot(SnapshotRequest::Read(id, read).into()));
                 assert_eq!(may_ask(&role, &ask), may, "{ask:?}");
             }
+        }
+    }
+
+    #[test]
+    fn each_condition_and_step_of_a_batched_transaction_needs_its_right() {
+        use crate::kv::{RequestId, SessionId, WriteBatch};
+        let (role, new) = (Role::Client("app?v=1&write=a/".into()), Transaction::new);
+        let first = RequestId { session: SessionId(1), sequence: 1, acked_below: 1 };
+        for (last, may) in [
+            (new().when(Condition::present("a/k")).clear(Keys::prefix("a/")), true),
+            (new().when(Condition::present("b/k")).put("a/k", ""), false),
+            (new().put("a/k", "").add("b/k", 1), false),
+            (new().clear(Keys::Range { start: "a/".into(), end: None }), false),
+        ] {
+            let batch = WriteBatch::of_transactions(first, &[new().add("a/n", 1), last]).unwrap();
+            assert_eq!(may_ask(&role, &Ask::WriteBatch(batch.clone())), may, "{batch:?}");
         }
     }
 

@@ -49,7 +49,8 @@ impl ClientService for Service {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check()?;
         let cluster = self.shared.cluster_id().into();
-        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster };
+        let welcome =
+            Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster, is_since_0_4: true };
         let answer = welcome.encode(&hello).map_err(|error| error.to_string())?;
         let notices = hello.takes_cluster_id().then(|| Notices {
             shared: self.shared.clone(),
@@ -91,7 +92,7 @@ struct Notices {
 }
 
 impl Notices {
-    fn send_before(&self, response: &Response, replies: &ReplySender) {
+    fn send_before(&self, response: &Response, hello: &ClientHello, replies: &ReplySender) {
         if response.proves_session() && self.has_told_id.load(Ordering::Acquire) {
             return;
         }
@@ -100,8 +101,9 @@ impl Notices {
         if cluster == *told {
             return;
         }
-        let welcome = Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster };
-        if let Ok(notice) = welcome.encode_notice() {
+        let welcome =
+            Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster, is_since_0_4: true };
+        if let Ok(notice) = welcome.encode_notice(hello) {
             replies.send(&[notice]);
             *told = cluster;
             self.has_told_id.store(cluster.id().is_some(), Ordering::Release);
@@ -118,7 +120,7 @@ impl ReplyTo for Remote {
         let (takes_packs, mut packed) = (self.takes_packs.load(Ordering::Relaxed), Vec::with_capacity(512));
         for mut response in responses {
             if let Some(notices) = &self.notices {
-                notices.send_before(&response, &self.replies);
+                notices.send_before(&response, &self.hello, &self.replies);
             }
             if let Err(refusal) = &mut response.body {
                 self.hello.adapt(refusal);
@@ -169,6 +171,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::Written { .. }
             | Answer::WrittenBatch(_)
             | Answer::Transacted { .. }
+            | Answer::TransactedBatch(_)
             | Answer::Status(_)
             | Answer::Digest { .. }
             | Answer::Metrics(_)
@@ -239,10 +242,11 @@ impl Connection {
         let is_removed = |id| self.shared.admission().is_some_and(|admission| admission.is_removed(id));
         let served = match (self.permissions.check(&request.body, is_removed), request.body) {
             // Each write has its own outcome: the permitted ones go on.
-            (Err(_), Ask::WriteBatch(batch)) => {
-                let singles =
-                    ids.zip(batch.writes()).map(|(id, write)| Request { id, body: Ask::Write(write) });
-                return singles.for_each(|single| self.serve(single, 0));
+            (Err(_), body @ Ask::WriteBatch(_)) => {
+                return Request { id: request.id, body }
+                    .singles()
+                    .into_iter()
+                    .for_each(|single| self.serve(single, 0));
             }
             (Err(refusal), _) => Err(refusal),
             (Ok(()), Ask::AdminRequest(AdminRequest::Revoke(key))) if key == self.key => {

@@ -7,7 +7,7 @@ use raftmap_storage::types::{Entry, Position};
 
 use super::responses::Responses;
 use super::{Host, Replica};
-use crate::kv::{self, Outcome, Span};
+use crate::kv::{Outcome, Span};
 use crate::node::stop::StopReason;
 use crate::raft::RoleKind;
 use crate::raft::entry::{self, Kind};
@@ -35,11 +35,7 @@ impl Replica {
         self.stages.committed(last, now);
         self.withdraw(host);
         let mut unsent = Unsent { answers: Responses::default(), indexes: 0, since: host.time() };
-        let applied = committed.chunks(kv::PREFETCH_KEYS).try_for_each(|entries| {
-            let commands = entries.iter().filter_map(|entry| entry.payload.strip_prefix(&[entry::COMMAND]));
-            self.map.prefetch(commands);
-            entries.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut unsent))
-        });
+        let applied = committed.iter().try_for_each(|entry| self.apply_one(now, entry, host, &mut unsent));
         if applied.is_ok() {
             // Before the responses, so that a caller who reads next finds the map.
             self.lend(host);
@@ -87,6 +83,10 @@ impl Replica {
                 self.membership.before_command(entry, &self.map, &mut self.raft, host);
                 let (count, body) = entry::span_body(&entry.payload);
                 let span = Span::decode(count, body).map_err(|error| undecodable(&error))?;
+                if let transactions @ 1.. = span.transactions() {
+                    sometimes!("a transaction was applied from a span");
+                    self.counts.span_transactions += transactions as u64;
+                }
                 for (place, position) in entry::positions(entry).enumerate() {
                     let outcome = self.map.apply_from_span(position, &span, place, |key, effect| {
                         self.watches.changed(position.index.0, key, effect)
@@ -109,7 +109,7 @@ impl Replica {
     ) {
         let (body, is_batched) = (answer_to(outcome), self.waiting.next_is_batched());
         let askers = self.waiting.take_write(now, position, host);
-        askers.for_each(|(client, id)| unsent.answers.push(client, id, &body, is_batched));
+        askers.for_each(|asker| unsent.answers.push(asker, &body, is_batched));
         unsent.indexes += 1;
         if unsent.indexes == INDEXES_PER_REPLY {
             self.send_answers(unsent, host);

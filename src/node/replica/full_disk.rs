@@ -3,8 +3,9 @@
 use raftmap_storage::types::Position;
 
 use super::{Asker, Host, Replica};
-use crate::kv::{Proposal, Request};
+use crate::kv::{Request, WriteRef};
 use crate::raft::ProposeError;
+use crate::raft::entry::COMMAND;
 use crate::wire::client::{Refusal, Response, answer_to};
 
 /// The most voids that a leader appends while its disk stays full. Each has less than 400 bytes.
@@ -22,15 +23,14 @@ impl Replica {
     /// Appends a void, if it fits into the files that the log has. It does not advance log time: nothing expires on a full disk.
     pub(super) fn append_void(
         &mut self,
-        request: Request,
+        void: WriteRef<'_>,
         host: &mut impl Host,
     ) -> Result<Position, Refusal> {
         if self.voids >= VOIDS_MAX || self.waiting.is_full_of_writes() {
             return Err(Refusal::NoSpace);
         }
         self.propose_span(host);
-        let proposal = Proposal { at: self.map.log_time(), request };
-        let payload = self.payloads.encode(&proposal, self.map.limits()).map_err(|_| Refusal::NoSpace)?;
+        let payload = void.payload(COMMAND, self.map.log_time()).into();
         let position = self.raft.propose_past_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(),
             ProposeError::Busy { .. }

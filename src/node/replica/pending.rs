@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use raftmap_storage::types::{Index, Position};
 
-use super::{ClientId, Host, Timed};
+use super::{Asker, ClientId, Host, Timed};
 use crate::kv::{Fingerprint, Owner, SessionId};
 use crate::raft::ReadId;
 use crate::wire::client::{Query, Refusal, Response};
@@ -31,8 +31,16 @@ pub struct ReadWaiter {
 /// a session of another log, may use the same numbers for another command.
 pub type WriteId = (SessionId, u64, Owner, Fingerprint);
 
-/// A connection, and a request's id there.
-type Asker = (ClientId, u64);
+/// The request that a write came in.
+#[derive(Clone, Copy, Debug)]
+pub struct Origin {
+    /// The destination of its response.
+    pub asker: Asker,
+    /// When it reached the replica.
+    pub arrived: Duration,
+    /// It came in a write batch, so its response may be part of one.
+    pub is_batched: bool,
+}
 
 #[derive(Debug)]
 struct WriteWaiter {
@@ -40,20 +48,10 @@ struct WriteWaiter {
     position: Position,
     /// `None` for requests without a sequence number, and for the writes of a batch.
     write: Option<WriteId>,
-    /// The write came in a batch.
-    is_batched: bool,
     /// The first request for this write.
-    asker: Asker,
-    /// When that request reached the replica.
-    arrived: Duration,
+    origin: Origin,
     /// Retries of the same write.
     again: Vec<Asker>,
-}
-
-impl WriteWaiter {
-    fn askers(self) -> impl Iterator<Item = Asker> {
-        [self.asker].into_iter().chain(self.again)
-    }
 }
 
 /// The pending writes and reads of a replica.
@@ -119,44 +117,22 @@ impl Waiting {
         self.writes() + self.reads
     }
 
-    /// A write waits for its entry.
-    pub fn write(&mut self, position: Position, write: Option<WriteId>, asker: Asker, arrived: Duration) {
-        if let Some(write) = write {
-            self.places.insert(write, position.index);
-        }
-        self.writes.push_back(WriteWaiter {
-            position,
-            write,
-            is_batched: false,
-            asker,
-            arrived,
-            again: Vec::new(),
-        });
-    }
-
-    /// A write of a batch waits for its entry. It is not indexed for retries, which come singly: the first one gets an entry of its
-    /// own, which the session answers from its cache, and later ones wait for that entry.
-    pub fn batched_write(&mut self, position: Position, asker: Asker, arrived: Duration) {
-        self.writes.push_back(WriteWaiter {
-            position,
-            write: None,
-            is_batched: true,
-            asker,
-            arrived,
-            again: Vec::new(),
-        });
+    /// A write waits for its entry. With `write`, its retries wait for the same entry.
+    pub fn write(&mut self, position: Position, write: Option<WriteId>, origin: Origin) {
+        self.places.extend(write.map(|write| (write, position.index)));
+        self.writes.push_back(WriteWaiter { position, write, origin, again: Vec::new() });
     }
 
     /// Whether the next write to be answered came in a batch.
     pub fn next_is_batched(&self) -> bool {
-        self.writes.front().is_some_and(|waiter| waiter.is_batched)
+        self.writes.front().is_some_and(|waiter| waiter.origin.is_batched)
     }
 
     /// Attaches a retry to the entry of a pending write. `false`: no such write is pending.
-    pub fn write_again(&mut self, write: &WriteId, client: ClientId, id: u64) -> bool {
+    pub fn write_again(&mut self, write: &WriteId, asker: Asker) -> bool {
         let place = self.places.get(write).map(|index| self.before(*index));
         let Some(waiter) = place.and_then(|place| self.writes.get_mut(place)) else { return false };
-        waiter.again.push((client, id));
+        waiter.again.push(asker);
         self.again += 1;
         true
     }
@@ -181,8 +157,10 @@ impl Waiting {
             other => (None, other),
         };
         self.refuse_writes(lost, &Refusal::Lost, host);
-        if let Some(waiter) = here.as_ref().filter(|waiter| waiter.write.is_some() || waiter.is_batched) {
-            host.timed(Timed::Write, now.saturating_sub(waiter.arrived));
+        if let Some(waiter) =
+            here.as_ref().filter(|waiter| waiter.write.is_some() || waiter.origin.is_batched)
+        {
+            host.timed(Timed::Write, now.saturating_sub(waiter.origin.arrived));
         }
         here.map(|waiter| self.let_go(waiter)).into_iter().flatten()
     }
@@ -192,7 +170,7 @@ impl Waiting {
             self.places.remove(write);
         }
         self.again -= waiter.again.len();
-        waiter.askers()
+        [waiter.origin.asker].into_iter().chain(waiter.again)
     }
 
     /// Entries from `from` on were replaced.
@@ -325,7 +303,7 @@ impl Waiting {
     ) {
         for waiter in writes {
             let askers = self.let_go(waiter);
-            askers.for_each(|(client, id)| refuse(client, id, refusal, host));
+            askers.for_each(|Asker { client, id }| refuse(client, id, refusal, host));
         }
     }
 
@@ -361,48 +339,52 @@ mod tests {
         fn changed(&mut self, _: SoftState) {}
     }
 
+    fn asker(client: u64, id: u64) -> Asker {
+        Asker { client: ClientId(client), id }
+    }
+
+    fn alone(client: u64, id: u64) -> Origin {
+        Origin { asker: asker(client, id), arrived: Duration::ZERO, is_batched: false }
+    }
+
     #[test]
     fn another_terms_entry_at_the_place_answers_nobody_but_says_lost() {
         let (mut waiting, mut replies) = (Waiting::new(2), Replies::default());
-        waiting.write(Position::new(5, 2), None, (ClientId(1), 10), Duration::ZERO);
+        waiting.write(Position::new(5, 2), None, alone(1, 10));
         assert_eq!(waiting.take_write(Duration::ZERO, Position::new(5, 3), &mut replies).count(), 0);
         assert_eq!(replies.0, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
-        waiting.write(Position::new(6, 3), None, (ClientId(1), 11), Duration::ZERO);
-        assert!(
-            waiting.take_write(Duration::ZERO, Position::new(6, 3), &mut replies).eq([(ClientId(1), 11)])
-        );
+        waiting.write(Position::new(6, 3), None, alone(1, 11));
+        assert!(waiting.take_write(Duration::ZERO, Position::new(6, 3), &mut replies).eq([asker(1, 11)]));
         assert_eq!(replies.0.len(), 1);
     }
 
     #[test]
     fn whoever_waits_below_a_snapshot_or_above_a_cut_has_lost_its_place() {
         let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
-        (1..=6).for_each(|index| {
-            waiting.write(Position::new(index, 1), None, (ClientId(1), index), Duration::ZERO)
-        });
+        (1..=6).for_each(|index| waiting.write(Position::new(index, 1), None, alone(1, index)));
         waiting.lost_through(Index(2), &mut replies);
         waiting.lost_from(Index(5), &mut replies);
         let lost: Vec<u64> = replies.0.iter().map(|response| response.id).collect();
         assert_eq!(lost, vec![1, 2, 5, 6]);
-        assert!(waiting.take_write(Duration::ZERO, Position::new(3, 1), &mut replies).eq([(ClientId(1), 3)]));
+        assert!(waiting.take_write(Duration::ZERO, Position::new(3, 1), &mut replies).eq([asker(1, 3)]));
     }
 
     #[test]
     fn whoever_asks_again_waits_at_the_same_place_and_gets_the_same_answer() {
         let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
         let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
-        waiting.write(Position::new(1, 1), Some(write(1)), (ClientId(1), 10), Duration::ZERO);
-        waiting.write(Position::new(2, 1), Some(write(2)), (ClientId(1), 11), Duration::ZERO);
-        assert!(waiting.write_again(&write(1), ClientId(2), 20));
-        assert!(waiting.write_again(&write(2), ClientId(2), 21));
+        waiting.write(Position::new(1, 1), Some(write(1)), alone(1, 10));
+        waiting.write(Position::new(2, 1), Some(write(2)), alone(1, 11));
+        assert!(waiting.write_again(&write(1), asker(2, 20)));
+        assert!(waiting.write_again(&write(2), asker(2, 21)));
         let other = (SessionId(7), 1, Owner([2; 16]), Fingerprint(5));
-        assert!(!waiting.write_again(&other, ClientId(3), 30), "another's");
+        assert!(!waiting.write_again(&other, asker(3, 30)), "another's");
         let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
-        assert!(!waiting.write_again(&other, ClientId(3), 31), "another command");
+        assert!(!waiting.write_again(&other, asker(3, 31)), "another command");
         assert_eq!(waiting.count(), 4);
         let askers = waiting.take_write(Duration::ZERO, Position::new(1, 1), &mut replies);
-        assert!(askers.eq([(ClientId(1), 10), (ClientId(2), 20)]));
-        assert!(!waiting.write_again(&write(1), ClientId(1), 12), "that one is over");
+        assert!(askers.eq([asker(1, 10), asker(2, 20)]));
+        assert!(!waiting.write_again(&write(1), asker(1, 12)), "that one is over");
         waiting.lost_from(Index(2), &mut replies);
         assert_eq!(replies.0.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
         assert_eq!(waiting.count(), 0);

@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use super::pending::ReadWaiter;
+use super::pending::{Origin, ReadWaiter};
 use super::rounds::{Queued, Writes};
 use super::{Asker, ClientId, Host, Job, Replica};
-use crate::kv::{self, KEY_BYTES_MAX, Owner};
+use crate::kv::{self, KEY_BYTES_MAX, Owner, WriteBatch};
 use crate::raft::RoleKind;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
@@ -21,29 +21,23 @@ impl Replica {
     ) {
         let (id, bytes) = (request.id, request.approximate_len());
         let read = |query| ReadWaiter { client, id, query, arrived: now };
+        let is_batched = matches!(request.body, Ask::WriteBatch(_));
         self.counts.asked(&request.body);
         let writes = match request.body {
             // Without a cluster this node would report an empty map, and does not know the cluster's limits.
             Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
-            Ask::Open => Writes::One(kv::Request::Open { owner }),
-            Ask::Close { session } => Writes::One(kv::Request::Close { owner, session }),
+            Ask::Open => Writes::Session(kv::Request::Open { owner }),
+            Ask::Close { session } => Writes::Session(kv::Request::Close { owner, session }),
             Ask::WriteBatch(batch) => Writes::Batch(owner, batch),
-            Ask::Write(write) => {
-                if let Err(error) = write.command.check(self.map.limits()) {
+            Ask::Write(write) => Writes::Command(owner, write),
+            Ask::Transact(transact) => {
+                if let Err(error) = transact.transaction.check(self.map.limits()) {
                     let refusal = Refusal::TooLarge { what: error.to_string() };
                     return host.reply(client, Response { id, body: Err(refusal) });
                 }
-                Writes::One(kv::Request::Write { owner, write })
-            }
-            Ask::Transact(transact) => {
-                let allowed = transact.transaction.check(self.map.limits());
-                let allowed = allowed.map_err(|error| Refusal::TooLarge { what: error.to_string() });
-                if let Err(refusal) = allowed.and_then(|()| self.knows_transactions()) {
-                    return host.reply(client, Response { id, body: Err(refusal) });
-                }
-                Writes::One(kv::Request::Transact { owner, transact })
+                Writes::Batch(owner, WriteBatch::of_one(&transact))
             }
             Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. }
                 if query.longest_key() > KEY_BYTES_MAX as usize =>
@@ -113,7 +107,8 @@ impl Replica {
                 return host.reply(client, Response { id, body });
             }
         };
-        let is_full = self.rounds.add(Queued { asker: Asker { client, id }, writes, arrived: now }, bytes);
+        let origin = Origin { asker: Asker { client, id }, arrived: now, is_batched };
+        let is_full = self.rounds.add(Queued { origin, writes }, bytes);
         if is_full || self.waiting.writes() + self.rounds.waiting() > self.config.waiting_max {
             self.begin_round(now, host);
         }
@@ -140,13 +135,5 @@ impl Replica {
                 error => Refusal::AdminRequest(error),
             },
         )
-    }
-
-    /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
-    fn knows_transactions(&self) -> Result<(), Refusal> {
-        self.raft.is_raised().map_err(|error| match error {
-            AdminError::NotLeader { .. } => self.not_leader(),
-            error => Refusal::AdminRequest(error),
-        })
     }
 }

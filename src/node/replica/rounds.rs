@@ -9,7 +9,8 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::Asker;
-use crate::kv::{Owner, Request, WriteBatch};
+use super::pending::Origin;
+use crate::kv::{Operation, Owner, Request, Write, WriteBatch, WriteRef};
 
 /// A round that takes longer is slow.
 const SLOW: Duration = Duration::from_millis(5);
@@ -25,28 +26,43 @@ const LARGE_BATCH: usize = 16;
 /// A request that is not proposed yet.
 #[derive(Debug)]
 pub(super) struct Queued {
-    pub(super) asker: Asker,
+    /// Of its first write.
+    pub(super) origin: Origin,
     pub(super) writes: Writes,
-    pub(super) arrived: Duration,
 }
 
 #[derive(Debug)]
 pub(super) enum Writes {
-    One(Request),
+    /// Opens or closes a session.
+    Session(Request),
+    /// A batch of one command, whose value need not be copied.
+    Command(Owner, Write),
     Batch(Owner, WriteBatch),
 }
 
 impl Queued {
     fn count(&self) -> usize {
-        match &self.writes {
-            Writes::One(_) => 1,
-            Writes::Batch(_, batch) => batch.count(),
-        }
+        if let Writes::Batch(_, batch) = &self.writes { batch.count() } else { 1 }
+    }
+
+    /// Its commands and transactions.
+    pub(super) fn writes(&self) -> impl Iterator<Item = (Origin, WriteRef<'_>)> {
+        let (owner, command, batch) = match &self.writes {
+            Writes::Session(_) => (Owner::default(), None, None),
+            Writes::Command(owner, write) => {
+                (*owner, Some((write.id, Operation::Command((&write.command).into()))), None)
+            }
+            Writes::Batch(owner, batch) => (*owner, None, Some(batch.operations())),
+        };
+        let writes = self.askers().zip(command.into_iter().chain(batch.into_iter().flatten()));
+        writes.map(move |(asker, (id, operation))| {
+            (Origin { asker, ..self.origin }, WriteRef { owner, id, operation })
+        })
     }
 
     /// The destination of each write's response.
     pub(super) fn askers(&self) -> impl Iterator<Item = Asker> + use<> {
-        let Asker { client, id } = self.asker;
+        let Asker { client, id } = self.origin.asker;
         (id..=u64::MAX).take(self.count()).map(move |id| Asker { client, id })
     }
 }

@@ -1,13 +1,14 @@
 //! Joins the writes of a round into [spans](entry): entries with an index for each write.
 //!
 //! A write joins a span only if the Raft core is sure to accept the result, so its position is known at once. Near any limit,
-//! each write is proposed alone, and is accepted or refused alone.
+//! each write is proposed alone, and is accepted or refused alone. So is a transaction below cluster version 4.
 
+use bytes::Bytes;
 use raftmap_storage::types::{Index, Position, SPAN_MAX};
 
 use super::{Host, Replica};
-use crate::kv::{Change, LogTime, SpanBuilder, SpanWrite};
-use crate::raft::entry;
+use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
+use crate::raft::entry::{self, COMMAND};
 use crate::wire::client::Refusal;
 
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
@@ -19,9 +20,10 @@ pub(super) struct OpenSpan {
 }
 
 impl OpenSpan {
-    fn has_room(&self, change: Change<'_>) -> bool {
+    fn has_room(&self, operation: Operation<'_>) -> bool {
         let count = self.writes.count() + 1;
-        count as u64 <= SPAN_MAX && entry::span_len(count, self.writes.bytes_with(change)) as u64 <= self.room
+        count as u64 <= SPAN_MAX
+            && entry::span_len(count, self.writes.bytes_with(operation)) as u64 <= self.room
     }
 }
 
@@ -30,21 +32,31 @@ impl Replica {
     pub(super) fn append_write(
         &mut self,
         at: LogTime,
-        write: SpanWrite<'_>,
+        write: WriteRef<'_>,
         host: &mut impl Host,
     ) -> Result<Position, Refusal> {
-        if self.span.writes.count() == 0 || !self.span.has_room(write.change) {
+        let may_join = !write.operation.is_transaction()
+            || self.raft.settled_configuration().cluster_version.has_transactions_in_spans();
+        if !may_join && self.span.writes.count() > 0 {
+            sometimes!("a transaction ended a span below cluster version 4");
+        }
+        if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
             self.propose_span(host);
             self.span.room = self.raft.room_for_span();
         }
-        if !self.span.has_room(write.change) {
-            let payload = self.payloads.encode_write(at, write);
-            self.find_place(payload.len(), host)?;
-            return self.append_payload(payload);
+        if !(may_join && self.span.has_room(write.operation)) {
+            return self.append_alone(write.payload(COMMAND, at).into(), host);
         }
         self.span.writes.push(at, write);
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
         Ok(Position { index, term: self.soft.term })
+    }
+
+    /// Appends an ordinary entry behind the writes that have their positions.
+    pub(super) fn append_alone(&mut self, payload: Bytes, host: &mut impl Host) -> Result<Position, Refusal> {
+        self.propose_span(host);
+        self.find_place(payload.len(), host)?;
+        self.append_payload(payload)
     }
 
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
@@ -56,7 +68,7 @@ impl Replica {
                 sometimes!("several writes shared an entry");
                 entry::span_of(writes.count(), writes.bytes())
             }
-            Some((at, write)) => self.payloads.encode_write(at, write),
+            Some((at, write)) => write.payload(COMMAND, at).into(),
         };
         writes.clear();
         let proposed = self.append_payload(payload);

@@ -12,6 +12,8 @@ use crate::wire::quota::QuotaSource;
 pub(super) struct Counts {
     pub(super) leader_changes: u64,
     pub(super) snapshots_written: u64,
+    /// Transactions that were applied from spans.
+    pub(super) span_transactions: u64,
     writes: u64,
     write_batches: u64,
     transactions: u64,
@@ -25,7 +27,8 @@ impl Counts {
         *match ask {
             Ask::Write(_) => &mut self.writes,
             Ask::WriteBatch(batch) => {
-                self.writes += batch.count() as u64;
+                self.writes += (batch.count() - batch.transactions()) as u64;
+                self.transactions += batch.transactions() as u64;
                 &mut self.write_batches
             }
             Ask::Transact(_) => &mut self.transactions,
@@ -102,6 +105,7 @@ impl Replica {
             ("node_no_lead", self.config.no_lead.into()),
             ("node_snapshots_written", self.counts.snapshots_written),
             ("node_write_batches", self.counts.write_batches),
+            ("node_span_transactions", self.counts.span_transactions),
             ("node_asked_write", self.counts.writes),
             ("node_asked_transaction", self.counts.transactions),
             ("node_asked_read", self.counts.reads + host.lent_reads()),

@@ -5,10 +5,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::Position;
 
+use super::pending::Origin;
 use super::rounds::Writes;
 use super::{Asker, Host, Replica};
-use crate::kv::{self, LogTime, Proposal, SpanWrite, Write};
+use crate::kv::{self, LogTime, Proposal, WriteRef};
 use crate::node::membership::{NotServing, id_entry};
+use crate::raft::entry::COMMAND;
+use crate::raft::membership::request::AdminError;
 use crate::raft::{ProposeError, RoleKind};
 use crate::wire::client::{Refusal, Response};
 
@@ -20,22 +23,18 @@ impl Replica {
         }
         self.follow_clocks(now, host);
         let _reopened_by_the_client_otherwise = self.renew_sessions(now);
+        let leads = self.check_leadership().map(|()| self.expiry.stamp(now));
         for queued in self.rounds.take() {
-            let (askers, arrived) = (queued.askers(), queued.arrived);
-            match (self.check_leadership(), queued.writes) {
-                (Err(refusal), _) => askers.for_each(|asker| refuse(asker, refusal.clone(), host)),
-                (Ok(()), Writes::One(request)) => self
-                    .propose(now, queued.asker, request, arrived, host)
-                    .unwrap_or_else(|refusal| refuse(queued.asker, refusal, host)),
-                (Ok(()), Writes::Batch(owner, batch)) => {
-                    let at = self.expiry.stamp(now);
-                    for (Asker { client, id }, (number, change)) in askers.zip(batch.changes()) {
-                        match self.propose_batched(at, SpanWrite { owner, id: number, change }, arrived, host)
-                        {
-                            Ok(position) => self.waiting.batched_write(position, (client, id), arrived),
-                            Err(refusal) => refuse(Asker { client, id }, refusal, host),
-                        }
-                    }
+            match (&leads, &queued.writes) {
+                (Err(refusal), _) => queued.askers().for_each(|asker| refuse(asker, refusal.clone(), host)),
+                (Ok(at), Writes::Session(request)) => self
+                    .propose_session(Proposal { at: *at, request: request.clone() }, queued.origin, host)
+                    .unwrap_or_else(|refusal| refuse(queued.origin.asker, refusal, host)),
+                (Ok(at), Writes::Command(..) | Writes::Batch(..)) => {
+                    queued.writes().for_each(|(origin, write)| {
+                        self.propose_write(*at, write, origin, host)
+                            .unwrap_or_else(|refusal| refuse(origin.asker, refusal, host))
+                    })
                 }
             }
         }
@@ -80,75 +79,68 @@ impl Replica {
         Ok(())
     }
 
-    fn propose(
+    /// Proposes one command or transaction. Every write of a client passes here, whether it came alone or in a batch.
+    fn propose_write(
         &mut self,
-        now: Duration,
-        asker: Asker,
-        request: kv::Request,
-        arrived: Duration,
+        at: LogTime,
+        write: WriteRef<'_>,
+        origin: Origin,
         host: &mut impl Host,
     ) -> Result<(), Refusal> {
-        let Asker { client, id } = asker;
-        let write = request.id().zip(request.fingerprint());
-        let write = write.map(|((owner, id), fingerprint)| (id.session, id.sequence, owner, fingerprint));
-        if write.is_some_and(|write| {
-            !self.waiting.is_full_of_writes() && self.waiting.write_again(&write, client, id)
+        let WriteRef { owner, id, operation } = write;
+        operation.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
+        if operation.is_transaction() {
+            self.knows_transactions()?;
+        }
+        // Retries come singly. The first one of a batched write gets an entry of its own, which the session answers from its
+        // cache, and later ones wait for that entry.
+        let retry_id =
+            (!origin.is_batched).then(|| (id.session, id.sequence, owner, operation.fingerprint()));
+        if retry_id.is_some_and(|it| {
+            !self.waiting.is_full_of_writes() && self.waiting.write_again(&it, origin.asker)
         }) {
             sometimes!("a write came again before its entry was applied");
             return Ok(());
         }
         if !self.is_disk_full() {
             self.voids = 0;
-        } else if self.answer_from_session(asker, &request, host) {
+        } else if self.answer_from_session(origin.asker, &write.into(), host) {
             return Ok(());
-        } else if matches!(&request, kv::Request::Transact { transact, .. } if transact.transaction.is_void())
-        {
-            let position = self.append_void(request, host)?;
-            self.waiting.write(position, write, (client, id), arrived);
+        } else if operation.is_void() {
+            let position = self.append_void(write, host)?;
+            self.waiting.write(position, retry_id, origin);
             return Ok(());
         }
         self.check_room()?;
-        let (growth, at) = (request.growth_bound(), self.expiry.stamp(now));
-        let exemption = self.check_quota(growth, || request.clone())?;
-        let position = match &request {
-            &kv::Request::Write { owner, write: Write { id, ref command } }
-                if command.check(self.map.limits()).is_ok() =>
-            {
-                self.append_write(at, SpanWrite { owner, id, change: command.into() }, host)?
-            }
-            _ => {
-                self.propose_span(host);
-                let payload = self.encode(&Proposal { at, request })?;
-                self.find_place(payload.len(), host)?;
-                self.append_payload(payload)?
-            }
-        };
+        let growth = operation.growth_bound();
+        let exemption = self.check_quota(growth, || write.into())?;
+        let position = self.append_write(at, write, host)?;
         self.accounting.reserve(position.index, growth, exemption);
-        self.waiting.write(position, write, (client, id), arrived);
-        self.stages.proposed(arrived);
+        self.waiting.write(position, retry_id, origin);
+        self.stages.proposed(origin.arrived);
         Ok(())
     }
 
-    /// Proposes one write of a batch.
-    fn propose_batched(
+    /// Proposes to open or close a session.
+    fn propose_session(
         &mut self,
-        at: LogTime,
-        write: SpanWrite<'_>,
-        arrived: Duration,
+        proposal: Proposal,
+        origin: Origin,
         host: &mut impl Host,
-    ) -> Result<Position, Refusal> {
-        let SpanWrite { owner, id, change } = write;
-        change.check(self.map.limits()).map_err(|error| Refusal::TooLarge { what: error.to_string() })?;
+    ) -> Result<(), Refusal> {
         self.check_room()?;
-        let growth = change.growth_bound();
-        let exemption = self.check_quota(growth, || kv::Request::Write {
-            owner,
-            write: Write { id, command: change.into() },
-        })?;
-        let position = self.append_write(at, write, host)?;
-        self.accounting.reserve(position.index, growth, exemption);
-        self.stages.proposed(arrived);
-        Ok(position)
+        let position = self.append_alone(self.encode(&proposal)?, host)?;
+        self.waiting.write(position, None, origin);
+        self.stages.proposed(origin.arrived);
+        Ok(())
+    }
+
+    /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
+    fn knows_transactions(&self) -> Result<(), Refusal> {
+        self.raft.is_raised().map_err(|error| match error {
+            AdminError::NotLeader { .. } => self.not_leader(),
+            error => Refusal::AdminRequest(error),
+        })
     }
 
     /// Gives a new cluster its id by an entry, if the cluster version cannot be raised to 2 yet. Entries of earlier leaders are
@@ -175,13 +167,13 @@ impl Replica {
     }
 
     pub(super) fn append_proposal(&mut self, proposal: Proposal) -> Result<Position, Refusal> {
-        let payload = self.encode(&proposal)?;
-        self.append_payload(payload)
+        self.append_payload(self.encode(&proposal)?)
     }
 
-    fn encode(&mut self, proposal: &Proposal) -> Result<Bytes, Refusal> {
-        let payload = self.payloads.encode(proposal, self.map.limits());
-        payload.map_err(|error| Refusal::TooLarge { what: error.to_string() })
+    fn encode(&self, proposal: &Proposal) -> Result<Bytes, Refusal> {
+        let mut payload = vec![COMMAND];
+        let encoded = proposal.encode_into(&mut payload, self.map.limits());
+        encoded.map(|()| payload.into()).map_err(|error| Refusal::TooLarge { what: error.to_string() })
     }
 
     pub(super) fn append_payload(&mut self, payload: Bytes) -> Result<Position, Refusal> {

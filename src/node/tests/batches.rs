@@ -1,7 +1,7 @@
 //! Write batches at the replica: each write has its own entry, outcome and response id.
 
 use super::*;
-use crate::kv::{Reply, WriteBatch};
+use crate::kv::{AbortReason, Aborted, Condition, Reply, Transact, Transacted, Transaction, WriteBatch};
 use crate::node::io::inbox::{Bounds, Inbox};
 use crate::node::io::serve::submit;
 
@@ -69,4 +69,94 @@ fn each_write_of_a_batch_counts_against_the_inbox() {
     let push =
         |values| submit(&inbox, CLIENT, OWNER, Request { id: 1, body: batch(SessionId(1), values) }, 1);
     assert_eq!([push(&["a", "b"]), push(&["c", "d"]), push(&["e"])], [Ok(()), Err(Refusal::Busy), Ok(())]);
+}
+
+/// A cluster of this version, its leader, and the id of a session's first write.
+fn cluster_at(version: Version) -> (World, usize, RequestId) {
+    let mut world = members::founded_with(None, [Version::V4, Version::V4, version]);
+    let leader = world.leader();
+    assert_eq!(world.nodes[leader].0.raft().settled_configuration().cluster_version, version);
+    let first = RequestId { session: world.open(leader), sequence: 1, acked_below: 1 };
+    (world, leader, first)
+}
+
+fn transactions(first: RequestId, transactions: &[Transaction]) -> Ask {
+    Ask::WriteBatch(WriteBatch::of_transactions(first, transactions).expect("not empty"))
+}
+
+fn counter(world: &mut World, at: usize, name: &str) -> u64 {
+    let Ok(Answer::Metrics(metrics)) = world.call(at, Ask::Metrics) else { panic!("no metrics") };
+    metrics.counters[name]
+}
+
+#[test]
+fn batched_transactions_keep_their_outcomes_and_share_a_span_from_cluster_version_4_on() {
+    for (version, in_spans) in [(Version::V3, 0), (Version::V4, 8)] {
+        let (mut world, leader, first) = cluster_at(version);
+        let (add, at) = (Transaction::new().add("n", 1), |place| first.session.0 + place);
+        let all = [
+            add.clone(),
+            add.clone().when(Condition::absent("n")),
+            add.clone().add("n", i64::MAX),
+            add.clone(),
+        ];
+        let results = [
+            Ok(Transacted::Done { version: at(1), number: 1 }),
+            Ok(Transacted::Unmet { condition: 0, current: at(1) }),
+            Err(Aborted { step: 1, why: AbortReason::Overflow }),
+            Ok(Transacted::Done { version: at(4), number: 2 }),
+        ];
+        let expected = Answer::TransactedBatch((1..).map(|place| Index(at(place))).zip(results).collect());
+        for _again in 0..2 {
+            let singles = |answers: Vec<_>| {
+                Vec::from_iter(answers.into_iter().flat_map(|(id, body)| Response { id, body }.singles()))
+            };
+            let answers = responses(&mut world, leader, transactions(first, &all));
+            assert_eq!(singles(answers), singles(vec![(0, Ok(expected.clone()))]));
+        }
+        let retry = Ask::Transact(Transact { id: first, transaction: add });
+        assert_eq!(
+            world.call(leader, retry),
+            Ok(Answer::Transacted { index: Index(at(1)), result: results[0] })
+        );
+        world.run(20);
+        for node in 0..3 {
+            assert_eq!(world.nodes[node].0.map().get(b"n").expect("it was written").value, "2");
+            assert_eq!(counter(&mut world, node, "node_span_transactions"), in_spans);
+        }
+        let asked =
+            ["node_asked_transaction", "node_asked_write"].map(|name| counter(&mut world, leader, name));
+        assert_eq!(asked, [9, 0]);
+    }
+}
+
+#[test]
+fn a_batched_transaction_is_refused_alone_for_a_limit_and_for_the_quota() {
+    let (mut world, leader, first) = cluster_at(Version::V4);
+    world.nodes.iter_mut().for_each(|node| node.1.memory = Some(6_000));
+    world.run(300);
+    let add = |key| Transaction::new().add(key, 1);
+    let all = [add("n"), add(""), Transaction::new().put("large", [0; 2_000]), add("n")];
+    let responses = responses(&mut world, leader, transactions(first, &all));
+    assert!(
+        matches!(
+            responses[..],
+            [
+                (1, Err(Refusal::TooLarge { .. })),
+                (2, Err(Refusal::AtQuota { .. })),
+                (0, Ok(Answer::TransactedBatch(_))),
+                (3, Ok(Answer::TransactedBatch(_)))
+            ]
+        ),
+        "{responses:?}"
+    );
+}
+
+#[test]
+fn a_batched_transaction_is_refused_at_cluster_version_1() {
+    let mut world = World::three();
+    let leader = world.leader();
+    let first = RequestId { session: world.open(leader), sequence: 1, acked_below: 1 };
+    let responses = responses(&mut world, leader, transactions(first, &[Transaction::new().add("n", 1)]));
+    assert!(matches!(responses[..], [(0, Err(Refusal::AdminRequest(_)))]), "{responses:?}");
 }

@@ -49,7 +49,16 @@ fn save(target: &str, name: &str, parts: &[&[u8]]) {
 
 /// Two runs of session 1 each: the second repeats a sequence number of the first, or continues it.
 fn spans() {
-    let commands: [&[u8]; 4] = [b"\0\x01k\x01v", b"\x01\x01k\x01w", b"\x02\x01k", b"\x03\x01k\x02\x01x"];
+    let commands: [&[u8]; 7] = [
+        b"\0\x01k\x01v",
+        b"\x01\x01k\x01w",
+        b"\x02\x01k",
+        b"\x03\x01k\x02\x01x",
+        // Transactions: an add; a put with a TTL and a touch, if the key exists; a push and a clear, after a count.
+        b"\x04\0\x01\x03\x01n\x02\0",
+        b"\x04\x01\x01\x01k\x02\0\x01n\x017\x01\x05\x06\x01k\x01\x09",
+        b"\x04\x01\x03\0\x01k\0\x05\x09\x02\x04\x01q\x01v\0\x05\x01\x01k\x01\x01l",
+    ];
     for (number, command) in commands.into_iter().enumerate() {
         for again in [2, 3] {
             let run = |more: u8, sequence: u8| [&[more][..], &[7; 16], &[1, sequence, 1]].concat();

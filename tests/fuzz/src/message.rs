@@ -6,7 +6,7 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use raftmap::kv::{BATCH_WRITES_MAX, Limits, LogTime, Owner, PAGE_PAIRS, Proposal, Request, StateMachine};
+use raftmap::kv::{BATCH_WRITES_MAX, Limits, LogTime, Owner, PAGE_PAIRS, Proposal, StateMachine};
 use raftmap::node::membership::files::{self, ClusterRecord};
 use raftmap::raft::entry::{Bootstrap, LIMITS_BYTES_MAX, VOTERS_MAX};
 use raftmap::raft::membership::configuration::MEMBERS_MAX;
@@ -80,7 +80,7 @@ fn read(kind: u8, bytes: &[u8]) {
             if let Some(notice) = Welcome::decode_notice(bytes) {
                 assert!(decode_response(bytes).is_err(), "a notice is no response");
                 assert_eq!(
-                    Welcome::decode_notice(&notice.encode_notice().expect("it is short")),
+                    Welcome::decode_notice(&notice.encode_notice(&ClientHello::OURS).expect("it is short")),
                     Some(notice)
                 );
             }
@@ -96,11 +96,9 @@ fn read(kind: u8, bytes: &[u8]) {
             };
             assert!(request.approximate_len() <= factor * bytes.len() + 64);
             if let Ask::WriteBatch(batch) = &request.body {
-                // Serde and the decoder without copies agree on each command.
-                let commands = batch.writes().map(|write| Proposal {
-                    at: LogTime(0),
-                    request: Request::Write { owner: Owner::default(), write },
-                });
+                // Serde and the decoder without copies agree on each write.
+                let commands =
+                    batch.requests(Owner::default()).map(|request| Proposal { at: LogTime(0), request });
                 let mut count = 0;
                 for written in commands {
                     let mut entry = Vec::new();

@@ -141,12 +141,21 @@ impl Upgrade {
         }
     }
 
-    /// A leader of this build gets such writes as write batches, and one before 0.3.0 must get them singly.
+    /// A leader of this build gets such writes as write batches, and one before 0.3.0 must get them singly. One of
+    /// 0.3.0 must get the transactions singly.
     async fn concurrent_writes_count_once(&self, clerk: &Clerk) {
         clerk.delete("concurrent").await.unwrap();
         let append = |clerk: Clerk| async move { clerk.append("concurrent", "x").await.unwrap() };
         std::iter::repeat_n(clerk.clone(), 50).map(append).collect::<JoinSet<_>>().join_all().await;
         assert_eq!(clerk.get("concurrent").await.unwrap().unwrap().value.len(), 50);
+        if self.release.protocol >= 2 {
+            clerk.delete("concurrent").await.unwrap();
+            let add = |clerk: Clerk| async move { clerk.add("concurrent", 1).await.unwrap() };
+            let mut sums =
+                std::iter::repeat_n(clerk.clone(), 50).map(add).collect::<JoinSet<_>>().join_all().await;
+            sums.sort_unstable();
+            assert_eq!(sums, Vec::from_iter(1..=50));
+        }
     }
 
     pub(super) async fn end(mut self) {

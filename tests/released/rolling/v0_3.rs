@@ -1,7 +1,9 @@
 //! Rolling upgrades from 0.3.0 and back. The cluster is at version 3 and has a quota and a learner, and the clients of both
 //! builds send write batches, so every leader replicates spans to members of the other build.
 
-use support::{Program, TIMEOUT, eventually};
+use std::time::Duration;
+
+use support::{Program, TIMEOUT, eventually, pause};
 
 use super::client;
 use super::fixtures::Kind;
@@ -15,6 +17,7 @@ async fn members_are_upgraded_and_downgraded_under_load() {
     let (old, new) = (V0_3.server(), Program::current());
     let (folder, written) = (unpack(), v0_3::contents());
     let mut upgrade = Upgrade::begin(cluster(folder.path(), MEMBERS), V0_3, client::v0_3::run).await;
+    upgrade.limited = Some(LEARNER);
     for program in [&new, &old] {
         for id in MEMBERS.ids {
             upgrade.change(*id, program).await;
@@ -43,6 +46,31 @@ async fn members_are_replaced_in_a_mixed_cluster_under_load() {
     upgrade.change(2, &new).await;
     upgrade.replace(3, &old).await;
     upgrade.end().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_to_version_4_becomes_final_under_load_and_released_clients_go_on() {
+    let (old, new) = (V0_3.server(), Program::current());
+    let folder = unpack();
+    let mut upgrade = Upgrade::begin(cluster(folder.path(), MEMBERS), V0_3, client::v0_3::run).await;
+    for id in MEMBERS.ids {
+        upgrade.change(*id, &new).await;
+    }
+    // The cluster version rises once all members have supported it for a minute.
+    pause(Duration::from_secs(60)).await;
+    let status = |upgrade: &Upgrade| call(&upgrade.cluster, &new, &["status", "--json"]).json();
+    eventually("cluster version 4", async || status(&upgrade)["cluster_version"] == 4).await;
+    eventually("a transaction in a span", async || {
+        upgrade.all_go_on().await;
+        status(&upgrade)["nodes"][0]["counters"]["node_span_transactions"].as_u64() > Some(0)
+    })
+    .await;
+    upgrade.change(2, &new).await;
+    call(&upgrade.cluster, &old, &["member", "list"]);
+    let upgraded = upgrade.cluster.node_dir(1).display().to_string();
+    upgrade.end().await;
+    let refused = old.run(&["log", "verify", "--dir", &upgraded]);
+    assert!(refused.stderr.contains("version 4") && !refused.stderr.contains("damaged"), "{refused:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -211,7 +211,8 @@ impl World {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.era());
         let cluster = admission.and_then(|admission| admission.cluster_id()).into();
-        ServerInfo { era, cluster: if self.is_released_server(node) { NodeCluster::Untold } else { cluster } }
+        let cluster = if self.is_released_server(node) { NodeCluster::Untold } else { cluster };
+        ServerInfo { era, cluster, is_since_0_4: self.is_since_0_4(node) }
     }
 
     /// The client refuses a server because of its cluster.
@@ -227,11 +228,20 @@ impl World {
         self.setup.packs.is_some() && (self.setup.speaks.of(node) == 1 || self.nodes[node].says_short_hello)
     }
 
+    /// Whether the node greets clients as this build does. In worlds with packs, a node may greet them as 0.3.0 does.
+    fn is_since_0_4(&self, node: usize) -> bool {
+        !self.is_released_server(node) && (self.setup.packs.is_none() || !self.nodes[node].is_of_0_3)
+    }
+
     fn send_request(&mut self, client: usize, server: ServerId, request: &Request) {
         let Some(number) = self.clients[client].links.get(&server).copied() else { return };
         let Some(connection) = self.connections.open.get(&number) else { return };
         let takes_packs = !self.is_released_server(connection.node);
         assert!(takes_packs || !request.body.is_since_0_3(), "a released server cannot read {request:?}");
+        if matches!(&request.body, Ask::WriteBatch(batch) if batch.transactions() > 0) {
+            assert!(self.is_since_0_4(connection.node), "a server of 0.3.0 cannot read {request:?}");
+            self.trace.sometimes("a write batch held a transaction");
+        }
         if !takes_packs && client.is_multiple_of(2) {
             self.trace.sometimes("a client with write batches called a released server");
         }

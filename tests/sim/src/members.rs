@@ -275,8 +275,9 @@ impl World {
         let (clock, sync) = (self.setup.clocks[0], self.setup.syncs[0]);
         let mut node = Node::new(config, self.setup.sizes, disk, clock, sync);
         (node.inbox, node.wanted_role, node.speaks) = (self.setup.inbox, wanted_role, 2);
-        // The cluster may have reached version 3 by now.
+        // The cluster may have reached version 3 or 4 by now.
         node.third_from = if self.setup.third_from == u64::MAX { u64::MAX } else { 0 };
+        node.fourth_from = 0;
         node.log_follows_map = self.setup.log_follows_map;
         node.join = self.machines().map(address).collect();
         node.says_short_hello = node.third_from > 0 && self.setup.short_hellos >> (at % 64) & 1 == 1;
@@ -302,6 +303,8 @@ impl World {
             (ModelFs::new(seed), None, None, Harm::None);
         (node.losses, node.short_of) = (Vec::new(), None);
         node.mishaps = Mishaps::default();
+        // The cluster version may rise before it is a member again.
+        node.is_of_0_3 = false;
         // As the manual says: the line of a node that began alone names another one, once there are others.
         if node.config.peers.len() == 1 {
             node.config.peers.clear();

@@ -81,6 +81,10 @@ pub struct Node {
     pub speaks: u32,
     /// See [`Setup::third_from`](crate::setup::Setup::third_from).
     pub third_from: u64,
+    /// See [`Setup::fourth_from`](crate::setup::Setup::fourth_from).
+    pub fourth_from: u64,
+    /// It never speaks the fourth protocol.
+    pub is_of_0_3: bool,
     /// What it wants to be where it is no member.
     pub wanted_role: WantedRole,
     /// Where it asks to be let in, if it never founds a cluster.
@@ -335,6 +339,8 @@ impl Node {
             locked_out: false,
             speaks: 1,
             third_from: u64::MAX,
+            fourth_from: u64::MAX,
+            is_of_0_3: false,
             wanted_role: WantedRole::Vote { replacing: None },
             join: Vec::new(),
             advertise: None,
@@ -427,10 +433,11 @@ impl Node {
 
     fn options(&self, config: NodeConfig) -> NodeOptions {
         let is_third = self.speaks == 2 && self.lives >= self.third_from && !self.says_short_hello;
+        let is_fourth = self.lives >= self.fourth_from && !self.is_of_0_3;
         let options = self
             .advertising(NodeOptions::of(config))
             .startup_wait(self.startup_wait)
-            .max_protocol(if is_third { 3 } else { self.speaks })
+            .max_protocol(if is_third { 3 + u32::from(is_fourth) } else { self.speaks })
             .join(self.join.iter().chain(&self.repaired_by).map(|address| (*address).into()));
         let options = match self.wanted_role {
             WantedRole::Copy => options.without_vote(),

@@ -28,6 +28,9 @@ pub struct Setup {
     pub speaks: Speaks,
     /// From which of its lives on a node of the second protocol speaks the third; 0 is the first.
     pub third_from: u64,
+    /// The same for a node of the third protocol, and the fourth. If never, only the first node is of 0.3.0, and holds the cluster
+    /// version down for the others.
+    pub fourth_from: u64,
     pub timing: Timing,
     pub max_raft_state: Option<u64>,
     /// Whether members have bounds of their own, none above this one, and others after each start.
@@ -248,7 +251,7 @@ impl Setup {
         }
         let mut setup = Self::fixed(seed).with_drawn_files();
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
-        setup.third_from = Self::draw_third_from(seed);
+        (setup.third_from, setup.fourth_from) = (Self::draw_third_from(seed), Self::draw_fourth_from(seed));
         let mut dice = Dice::new(seed, "manners");
         (setup.log_follows_map, setup.dozes) = (dice.below(3) == 0, dice.below(4) > 0);
         setup.load.keeps_up = true;
@@ -375,6 +378,7 @@ impl Setup {
             nodes,
             speaks: Speaks::First,
             third_from: u64::MAX,
+            fourth_from: u64::MAX,
             log_follows_map: false,
             dozes: false,
             recipes: false,
@@ -422,6 +426,11 @@ impl Setup {
     /// Most clusters begin at version 3, some are upgraded to it by their restarts, and some stay at 2.
     pub fn draw_third_from(seed: u64) -> u64 {
         Dice::new(seed, "third protocol").pick(&[0, 0, 0, 0, 0, 1, 1, u64::MAX])
+    }
+
+    /// The same for version 4, among the clusters that reach 3.
+    pub fn draw_fourth_from(seed: u64) -> u64 {
+        Dice::new(seed, "fourth protocol").pick(&[0, 0, 0, 0, 1, 2, u64::MAX, u64::MAX])
     }
 
     /// The same with clients that have many calls in flight and pack them, beside members and clients of earlier releases.

@@ -17,6 +17,13 @@ pub fn marks(entry: &Entry) -> impl Iterator<Item = (Index, Mark)> + use<> {
     positions(entry).map(move |Position { index, term }| (index, (term, crc)))
 }
 
+/// Whether the entry needs cluster version 4.
+pub fn is_span_with_transaction(entry: &Entry) -> bool {
+    let (count, body) = span_body(&entry.payload);
+    kind(&entry.payload) == Ok(Kind::Span)
+        && Span::decode(count, body).is_ok_and(|span| span.transactions() > 0)
+}
+
 /// The proposal at each index of an entry; none for an entry of Raft's own.
 pub fn proposals(entry: &Entry, limits: &Limits) -> Vec<Proposal> {
     if kind(&entry.payload) == Ok(Kind::Span) {

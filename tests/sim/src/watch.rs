@@ -128,6 +128,12 @@ impl Watch {
                 self.committed.len()
             ));
         }
+        if let Body::Append(Append { entries, .. }) = &outbound.message.body
+            && node.configuration.as_ref().is_some_and(|it| it.cluster_version.0 < 4)
+            && entries.iter().any(crate::shadow::is_span_with_transaction)
+        {
+            return Err(format!("{id} sends a transaction in a span, at which a member of 0.3.0 would stop"));
+        }
         match &outbound.message.body {
             Body::Vote { .. } => node.shadow.speaks(term, id).map_err(named),
             Body::VoteReply { granted: true } => node.shadow.speaks(term, outbound.to).map_err(named),

@@ -425,6 +425,8 @@ impl World {
             node.log_follows_map = setup.log_follows_map;
             node.no_lead = setup.no_lead >> at & 1 == 1;
             (node.speaks, node.third_from) = (setup.speaks.of(at), setup.third_from);
+            node.is_of_0_3 = setup.fourth_from == u64::MAX && at == 0;
+            node.fourth_from = if setup.fourth_from == u64::MAX { 0 } else { setup.fourth_from };
             node.says_short_hello = setup.short_hellos >> at & 1 == 1;
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
             node.ahead = setup.offsets.get(at).copied().unwrap_or_default();

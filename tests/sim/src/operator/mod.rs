@@ -96,6 +96,7 @@ impl Setup {
         (setup.speaks, setup.watched, setup.dozes, setup.rebound) = (Speaks::Second, false, true, false);
         // An operator's new machine runs what the others do.
         setup.third_from = if Self::draw_third_from(seed) == 0 { 0 } else { u64::MAX };
+        setup.fourth_from = 0;
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
         // What is slow to catch up is the business of other worlds.
         setup.sizes = raftmap::node::start::open::Sizes {

@@ -1,0 +1,144 @@
+//! A write of either kind, a command or a transaction, borrowed from the request or the entry that holds it. Batches, spans, the
+//! leader and the map all handle writes in this form.
+
+use super::command::{Fingerprint, LogTime, Owner, Request, RequestId, SessionId, Write};
+use super::encoded::TransactionRef;
+use super::limits::Limits;
+use super::transaction::{Transact, TransactionError};
+use super::write::Change;
+use crate::codec::{Reader, put_number};
+
+/// The bincode tags of [`Request::Write`] and [`Request::Transact`].
+const WRITE_TAG: u8 = 2;
+const TRANSACT_TAG: u8 = 4;
+/// Precedes a transaction in a batch or a span, where a command begins with its own tag, 0 to 3.
+pub(super) const TRANSACTION_TAG: u8 = 4;
+/// The most bytes that the encoding adds to [`Operation::length`]: a tag, two lengths and a version.
+pub(super) const OPERATION_OVERHEAD: usize = 1 + 3 * 9;
+/// The same for a write that is the first of a span, or a proposal: also the log time, a byte, the owner and the id.
+pub(super) const WRITE_OVERHEAD: usize = 9 + (1 + 16 + 3 * 9) + OPERATION_OVERHEAD;
+
+/// What a write does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Operation<'a> {
+    Command(Change<'a>),
+    Transaction(TransactionRef<'a>),
+}
+
+/// An operation that is executed exactly once.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct WriteRef<'a> {
+    pub(crate) owner: Owner,
+    pub(crate) id: RequestId,
+    pub(crate) operation: Operation<'a>,
+}
+
+impl<'a> Operation<'a> {
+    /// Decodes a write of a batch or a span.
+    #[inline]
+    pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
+        let Some(after) = rest.0.strip_prefix(&[TRANSACTION_TAG]) else {
+            return Change::read(rest).map(Self::Command);
+        };
+        rest.0 = after;
+        TransactionRef::read(rest).map(Self::Transaction)
+    }
+
+    /// Appends what [`Operation::read`] reads.
+    pub(super) fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Self::Command(change) => change.encode(out),
+            Self::Transaction(transaction) => {
+                out.push(TRANSACTION_TAG);
+                out.extend_from_slice(transaction.bytes);
+            }
+        }
+    }
+
+    pub(crate) fn is_transaction(&self) -> bool {
+        matches!(self, Self::Transaction(_))
+    }
+
+    /// The bytes of a command's key and value, or of a transaction.
+    pub(super) fn length(&self) -> usize {
+        match self {
+            Self::Command(change) => change.key.len() + change.value.len(),
+            Self::Transaction(transaction) => transaction.bytes.len(),
+        }
+    }
+
+    /// The keys that it may change. A push has its prefix here, and a clear the start of its range.
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        let (key, steps) = match self {
+            Self::Command(change) => (Some(change.key), None),
+            Self::Transaction(transaction) => (None, Some(transaction.steps())),
+        };
+        key.into_iter().chain(steps.into_iter().flatten().map(|step| step.key))
+    }
+
+    /// See [`Request::fingerprint`].
+    pub(crate) fn fingerprint(&self) -> Fingerprint {
+        match self {
+            Self::Command(change) => change.fingerprint(),
+            Self::Transaction(transaction) => transaction.fingerprint(),
+        }
+    }
+
+    /// Checks it against `limits`, as far as is possible without the map.
+    pub(crate) fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
+        match self {
+            Self::Command(change) => Ok(change.check(limits)?),
+            Self::Transaction(transaction) => transaction.check(limits),
+        }
+    }
+}
+
+impl<'a> WriteRef<'a> {
+    /// Decodes the write in an encoded [`Proposal`](super::Proposal), with its log time. `None` for another kind of request and
+    /// for malformed bytes; `Proposal::decode` distinguishes those.
+    pub(super) fn read_proposal(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Self)> {
+        let mut rest = Reader(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
+        let (at, [tag], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_id(&mut rest)?);
+        let operation = match tag {
+            WRITE_TAG => Operation::Command(Change::read(&mut rest)?),
+            TRANSACT_TAG => Operation::Transaction(TransactionRef::read(&mut rest)?),
+            _ => return None,
+        };
+        rest.0.is_empty().then_some((at, Self { owner, id, operation }))
+    }
+
+    /// An entry's `kind`, and then the encoding of this write's [`Proposal`](super::Proposal).
+    pub(crate) fn payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
+        let mut out = Vec::with_capacity(1 + WRITE_OVERHEAD + self.operation.length());
+        out.push(kind);
+        put_number(&mut out, at.0);
+        out.push(if self.operation.is_transaction() { TRANSACT_TAG } else { WRITE_TAG });
+        put_id(&mut out, self.owner, self.id);
+        match self.operation {
+            Operation::Command(change) => change.encode(&mut out),
+            Operation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
+        }
+        out
+    }
+}
+
+impl From<WriteRef<'_>> for Request {
+    fn from(WriteRef { owner, id, operation }: WriteRef<'_>) -> Self {
+        match operation {
+            Operation::Command(change) => Self::Write { owner, write: Write { id, command: change.into() } },
+            Operation::Transaction(transaction) => {
+                Self::Transact { owner, transact: Transact { id, transaction: transaction.into() } }
+            }
+        }
+    }
+}
+
+pub(super) fn read_id(rest: &mut Reader<'_>) -> Option<(Owner, RequestId)> {
+    let (owner, session) = (Owner(rest.array()?), SessionId(rest.number()?));
+    Some((owner, RequestId { session, sequence: rest.number()?, acked_below: rest.number()? }))
+}
+
+pub(super) fn put_id(out: &mut Vec<u8>, owner: Owner, id: RequestId) {
+    out.extend_from_slice(&owner.0);
+    [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_number(out, number));
+}
