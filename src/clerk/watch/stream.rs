@@ -1,11 +1,12 @@
 //! Watches: a task long-polls for the changes of some keys, and delivers them in order.
 
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use futures_core::Stream;
-use tokio::sync::mpsc;
+use tokio::sync::{Notify, mpsc};
 use tokio::task::JoinHandle;
 
 use super::cursor::{Cursor, Event};
@@ -31,7 +32,12 @@ const CHANGED_BY_ENTRY_MAX: usize = 4_096;
 #[derive(Debug)]
 pub struct Watch {
     events: std::vec::IntoIter<Event>,
-    answers: Feed<Vec<Event>>,
+    /// All changes up to this index were delivered, or are in `events`.
+    reached: u64,
+    /// The events of each response, and the index at which it ends.
+    answers: Feed<(Vec<Event>, u64)>,
+    /// Makes the task deliver a response without waiting for a change.
+    hurry: Arc<Notify>,
 }
 
 /// A task that is aborted when this is dropped.
@@ -112,10 +118,12 @@ impl Clerk {
         let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
         let events = cursor.take(bound.ask_follow(cursor.question(0)).await?).into_iter();
         let (sender, answers) = mpsc::channel(AHEAD);
-        let clerk = self.clone();
+        let (reached, hurry) = (cursor.after, Arc::new(Notify::new()));
+        let (clerk, hurried) = (self.clone(), hurry.clone());
         let task = tokio::spawn(async move {
             loop {
-                let events = match bound.keep_asking(&cursor.question(WAIT_MS)).await {
+                let (followed, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
+                let events = match followed {
                     Err(error) if clerk.outlives(&error) => clerk.new_cluster().await.map(|(new, index)| {
                         bound = new;
                         vec![cursor.restart(index)]
@@ -123,12 +131,30 @@ impl Clerk {
                     followed => followed.map(|followed| cursor.take(followed)),
                 };
                 let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
-                if !is_empty && sender.send(events).await.is_err() || is_last {
+                let delivery = events.map(|events| (events, cursor.after));
+                if (is_awaited || !is_empty) && sender.send(delivery).await.is_err() || is_last {
                     return;
                 }
             }
         });
-        Ok(Watch { events, answers: Feed::new(self.clone(), answers, task) })
+        Ok(Watch { events, reached, answers: Feed::new(self.clone(), answers, task), hurry })
+    }
+
+    /// One long poll, which `hurry` cuts short. Also returns whether it did.
+    async fn poll_changes(&self, cursor: &Cursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
+        let (patient, hasty) = (cursor.question(WAIT_MS), cursor.question(0));
+        let mut long_poll = pin!(self.keep_asking(&patient));
+        tokio::select! {
+            followed = &mut long_poll => return (followed, false),
+            () = hurry.notified() => {}
+        }
+        // A waiting request outlasts the member's history of other keys. So only the long poll can prove a gap.
+        let at_once =
+            async { self.ask_follow(hasty).await.ok().filter(|followed| followed.after == cursor.after) };
+        tokio::select! {
+            followed = long_poll => (followed, true),
+            Some(followed) = Box::pin(at_once) => (Ok(followed), true),
+        }
     }
 
     pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
@@ -250,6 +276,33 @@ impl Watch {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
         next.await.unwrap_or_else(|| Err(self.answers.why_ended()))
     }
+
+    /// As [`next`](Self::next), but returns `None` once all changes up to the log index `index` were delivered. Later changes
+    /// stay in the watch. With a [`read_index`](Clerk::read_index), this drains the watch of every write that is acknowledged.
+    ///
+    /// # Errors
+    /// As [`next`](Self::next).
+    pub async fn next_until(&mut self, index: u64) -> Result<Option<Event>> {
+        let mut asked_at = None;
+        loop {
+            self.answers.clerk.check_usable()?;
+            match self.events.as_slice().first() {
+                Some(Event::Changes { index: next, .. }) if *next > index => return Ok(None),
+                Some(Event::Changes { .. } | Event::Gap { .. }) => return Ok(self.events.next()),
+                None if self.reached >= index => return Ok(None),
+                None => {}
+            }
+            // The member that answered is behind, or the log is not that long yet.
+            if asked_at.replace(self.reached) == Some(self.reached) {
+                tokio::time::sleep(PAUSE).await;
+            }
+            self.hurry.notify_one();
+            let delivery =
+                std::future::poll_fn(|context| self.answers.poll_next(context, |delivered| delivered));
+            let (events, reached) = delivery.await.unwrap_or_else(|| Err(self.answers.why_ended()))?;
+            (self.events, self.reached) = (events.into_iter(), reached);
+        }
+    }
 }
 
 /// Ends after the first error.
@@ -257,10 +310,10 @@ impl Stream for Watch {
     type Item = Result<Event>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { events, answers } = self.get_mut();
+        let Self { events, reached, answers, .. } = self.get_mut();
         answers.poll_next(context, |delivered| {
-            if let Some(delivered) = delivered {
-                *events = delivered.into_iter();
+            if let Some((delivered, index)) = delivered {
+                (*events, *reached) = (delivered.into_iter(), index);
             }
             events.next()
         })

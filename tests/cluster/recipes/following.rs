@@ -74,6 +74,21 @@ async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_g
     assert!(gaps > 0, "35 MB were kept for one watch");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_is_drained_up_to_an_index_and_keeps_what_is_later() {
+    let cluster = Nodes::start(1).await;
+    let map = cluster.clerk();
+    let mut watch = map.watch(Keys::prefix("k"), None).await.unwrap();
+    let index = |event| if let Some(Event::Changes { index, .. }) = event { Some(index) } else { None };
+    let [first, second] = [map.put("k", "1").await.unwrap(), map.put("k", "2").await.unwrap()];
+    let other = map.put("other", "").await.unwrap();
+    for (until, next) in [(first, Some(first)), (first, None), (other, Some(second)), (other, None)] {
+        assert_eq!(index(finishes(watch.next_until(until)).await.unwrap()), next);
+    }
+    let third = map.put("k", "3").await.unwrap();
+    assert_eq!(index(finishes(watch.next()).await.ok()), Some(third));
+}
+
 /// redis#7413: events that come when somebody looks.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_expiry_is_told_unasked_and_a_watch_ends_with_its_only_node() {
