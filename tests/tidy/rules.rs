@@ -364,6 +364,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/node/start/address_space.rs",
             "src/http/connections.rs",
             "src/redis/connection_limit.rs",
+            "src/redis/scripts/budget.rs",
             "src/cli/terminal/stderr.rs",
             "benches/others/private-load",
             "tests/embedding/forks.rs",

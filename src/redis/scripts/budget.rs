@@ -1,12 +1,18 @@
-//! The instructions and the time that one run of a script may use. A budget that has run out stays so, whatever errors the
-//! script catches.
+//! The work that scripts may do. A budget that has run out stays so, whatever errors the script catches.
+//!
+//! Work is counted in steps, so that a busy machine stops no script that an idle one would finish. One instruction of Lua can
+//! also copy or compare megabytes, and the interpreter does not tell. The thread's processor time bounds that.
 
-use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
 
-/// Instructions of Lua's virtual machine, and steps of the library functions that can loop.
+use rustix::time::{ClockId, clock_gettime};
+
+/// Instructions of Lua's virtual machine, and steps of the library functions, in one run of a script.
 const STEPS_MAX: u64 = 10_000_000;
+/// The bytes that a library function copies or scans in one step.
+pub(super) const STEP_BYTES: u64 = 32;
 /// The steps between two looks at the clock.
 pub(super) const STRIDE: u32 = 128;
 
@@ -15,42 +21,96 @@ pub(super) const STRIDE: u32 = 128;
 pub(super) enum Stopped {
     #[error("the script was stopped after {STEPS_MAX} instructions, and changed nothing")]
     Steps,
-    #[error("the script ran out of time")]
+    #[error("the script ran out of processor time")]
     Time,
     #[error("the script read, wrote or returned too much")]
     Size,
 }
 
+/// Belongs to the thread that made it. It is `Sync` because `mlua` requires that if any crate turns on its feature `send`.
 pub(super) struct Budget {
+    /// Above `STEPS_MAX` once the run is stopped, for whatever reason.
     used: AtomicU64,
-    end: Instant,
-    stopped: OnceLock<Stopped>,
+    stopped: Mutex<Option<Stopped>>,
+    /// The thread's processor time at which all scripts end.
+    end: Duration,
+    /// `end` cannot be reached sooner. Until then the processor time is not read, which takes a system call.
+    earliest_end: Mutex<Instant>,
 }
 
 impl Budget {
-    pub(super) fn new(end: Instant) -> Self {
-        Self { used: AtomicU64::new(0), end, stopped: OnceLock::new() }
+    /// `time` is for all runs together.
+    pub(super) fn new(time: Duration) -> Self {
+        let earliest_end = Mutex::new(Instant::now() + time);
+        Self {
+            used: AtomicU64::new(0),
+            stopped: Mutex::default(),
+            end: processor_time() + time,
+            earliest_end,
+        }
+    }
+
+    /// Begins the steps of another run.
+    pub(super) fn renew(&self) {
+        self.used.store(0, Ordering::Relaxed);
+        *lock(&self.stopped) = None;
     }
 
     pub(super) fn spend(&self, steps: u64) -> Result<(), Stopped> {
         let steps = steps.min(STEPS_MAX + 1);
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
         if used > STEPS_MAX {
-            self.stop(Stopped::Steps);
-        } else if used % u64::from(STRIDE) < steps && Instant::now() > self.end {
-            self.stop(Stopped::Time);
+            Err(self.stop(Stopped::Steps))
+        } else if used % u64::from(STRIDE) < steps && self.is_out_of_time() {
+            Err(self.stop(Stopped::Time))
+        } else {
+            Ok(())
         }
-        self.stopped.get().map_or(Ok(()), |why| Err(*why))
+    }
+
+    pub(super) fn is_out_of_time(&self) -> bool {
+        let (now, mut earliest_end) = (Instant::now(), lock(&self.earliest_end));
+        if now < *earliest_end {
+            return false;
+        }
+        let left = self.end.saturating_sub(processor_time());
+        *earliest_end = now + left;
+        left.is_zero()
     }
 
     /// Returns the first reason that was given.
     pub(super) fn stop(&self, why: Stopped) -> Stopped {
-        *self.stopped.get_or_init(|| why)
+        self.used.store(STEPS_MAX + 1, Ordering::Relaxed);
+        *lock(&self.stopped).get_or_insert(why)
     }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// How long this thread has run.
+fn processor_time() -> Duration {
+    clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
 impl From<Stopped> for mlua::Error {
     fn from(why: Stopped) -> Self {
         Self::runtime(why)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_thread_that_does_not_run_spends_nothing() {
+        let time = Duration::from_millis(200);
+        let budget = Budget::new(time);
+        std::thread::sleep(2 * time);
+        assert!(budget.spend(STRIDE.into()).is_ok());
+        while !budget.is_out_of_time() {}
+        assert!(matches!(budget.spend(STRIDE.into()), Err(Stopped::Time)));
     }
 }

@@ -4,14 +4,16 @@
 //! | file          | purpose                                                       |
 //! |---------------|---------------------------------------------------------------|
 //! | `cache`       | the scripts that `EVALSHA` finds                              |
-//! | `sandbox`     | one run in a fresh Lua state                                  |
+//! | `sandbox`     | runs scripts in a Lua state that none of them has changed     |
 //! | `prelude.lua` | the globals that a script sees                                |
-//! | `budget`      | the limits on instructions and time                           |
+//! | `budget`      | the limits on their work                                      |
+//! | `json`        | the library `cjson`                                           |
 //! | `pattern`     | Lua's string patterns, within that budget                     |
 //! | `values`      | conversions between Lua values and commands or replies        |
 
 mod budget;
 mod cache;
+mod json;
 mod pattern;
 mod sandbox;
 mod values;
@@ -24,7 +26,7 @@ use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
 use self::cache::{Cache, sha1};
-use self::sandbox::Call;
+use self::sandbox::{Call, Sandbox};
 use super::Options;
 use super::commands::{Command, Kind};
 use super::draft::Draft;
@@ -40,7 +42,7 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Scripts {
     cache: Cache,
     running: Arc<Semaphore>,
-    /// The time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's.
+    /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's.
     time_max: Duration,
 }
 
@@ -64,8 +66,8 @@ impl Scripts {
         let evaluated = async {
             let permit = self.running.clone().acquire_owned().await;
             let thread = tokio::task::spawn_blocking(move || {
-                let (_permit, end) = (permit, std::time::Instant::now() + self.time_max);
-                let replies = commands.iter().map(|command| self.run(&mut draft, command, end));
+                let (_permit, mut sandbox) = (permit, Sandbox::new(self.time_max));
+                let replies = commands.iter().map(|command| self.run(&mut draft, command, &mut sandbox));
                 replies.collect::<crate::Result<_>>().map(|replies| (draft, replies))
             });
             thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
@@ -74,22 +76,22 @@ impl Scripts {
     }
 
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
-    fn run(&self, draft: &mut Draft, command: &Command, end: std::time::Instant) -> crate::Result<Reply> {
+    fn run(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> crate::Result<Reply> {
         let outcome = match command.kind {
-            Kind::Eval => self.eval(draft, command, end),
+            Kind::Eval => self.eval(draft, command, sandbox),
             Kind::Script => self.script(command),
             _ => return draft.run(command),
         };
-        if std::time::Instant::now() > end {
+        if sandbox.is_out_of_time() {
             return Err(Error::TooLarge(format!(
-                "a script was stopped after {:?}, and changed nothing",
+                "a script was stopped after {:?} of processor time, and changed nothing",
                 self.time_max
             )));
         }
         draft.charge(0).map(|()| outcome.into())
     }
 
-    fn eval(&self, draft: &mut Draft, command: &Command, end: std::time::Instant) -> Outcome {
+    fn eval(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> Outcome {
         let (([script, _], rest), keys) = (command.first()?, command.keys()?);
         let (sha, source) = if command.name.starts_with("EVALSHA") {
             let unknown = || Refusal("NOSCRIPT No matching script. Please use EVAL.".into());
@@ -106,9 +108,9 @@ impl Scripts {
         let (flags, body) = split_shebang(&source)?;
         let is_read_only =
             command.name.ends_with("_RO") || flags.split([' ', '=', ',']).any(|flag| flag == "no-writes");
-        let call = Call { body, keys: &keys, args: &rest[keys.len()..], is_read_only, end };
+        let call = Call { sha: &sha, body, keys: &keys, args: &rest[keys.len()..], is_read_only };
         let before = draft.savepoint();
-        sandbox::run(&call, draft).map_err(|Refusal(why)| {
+        sandbox.run(&call, draft).map_err(|Refusal(why)| {
             draft.roll_back(before);
             Refusal(format!("{why} script: {sha}"))
         })

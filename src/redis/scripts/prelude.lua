@@ -1,13 +1,17 @@
--- Sets up the globals that a script sees, and runs the script. Returns true and its result, or false and an error reply.
+-- Sets up the globals that a script sees. Returns two functions: `run`, and `is_unchanged`.
 --
--- The budget's hook runs only between Lua instructions. So a C function is kept only if its time is bounded by the state's
--- memory. The others are charged beforehand, or replaced.
+-- The budget's hook counts only Lua instructions. So a C function whose time grows with its arguments is charged for them, or
+-- replaced.
 
-local script, execute, search, spend, sha1hex = ...
+local search, spend, sha1hex, load_json, STEP_BYTES = ...
+
+-- These belong to one run.
+local execute, cjson
 
 local error, rawget, select, tonumber, tostring, type = error, rawget, select, tonumber, tostring, type
+local next, rawset, setmetatable = next, rawset, setmetatable
 local c_pcall, c_unpack = pcall, unpack
-local c_find, format, c_rep, sub = string.find, string.format, string.rep, string.sub
+local byte, c_find, format, c_rep, sub = string.byte, string.find, string.format, string.rep, string.sub
 local concat, c_insert, c_remove, c_sort = table.concat, table.insert, table.remove, table.sort
 
 -- Removes all fields of a library but the named ones.
@@ -18,8 +22,8 @@ local function keep(library, names)
 end
 
 keep(string, " byte char format len lower reverse sub upper ")
-keep(table, " concat getn maxn ")
-keep(_G, " _G _VERSION ARGV KEYS assert error getmetatable ipairs math next pairs rawequal rawget rawset select "
+keep(table, " getn ")
+keep(_G, " _G _VERSION assert error getmetatable ipairs math next pairs rawequal rawget rawset select "
   .. "setmetatable string table tonumber tostring type ")
 
 local function text(value)
@@ -33,6 +37,27 @@ local function integer(value)
   local number = tonumber(value)
   if not (number and number > -2 ^ 30 and number < 2 ^ 30) then error("bad argument (number out of range)", 3) end
   return number
+end
+
+-- Charges for copying or scanning a string, unless the instructions around it cost more.
+local function charged(bytes)
+  if #bytes > 256 then spend(#bytes / STEP_BYTES) end
+  return bytes
+end
+
+-- Wraps a C function whose time is in proportion to the string that it returns. Its errors name the script's line.
+local function charging(name, call)
+  return function(...)
+    local ok, result = c_pcall(call, ...)
+    if ok then return #result > 256 and charged(result) or result end
+    local unnamed = c_find(result, "'?'", 1, true)
+    error(unnamed and sub(result, 1, unnamed) .. name .. sub(result, unnamed + 2) or result, 2)
+  end
+end
+
+function _G.tonumber(...)
+  if type((...)) == "string" then charged((...)) end
+  return tonumber(...)
 end
 
 -- Errors
@@ -58,7 +83,27 @@ function xpcall(body, handler) return handled(handler, caught(c_pcall(body))) en
 
 -- Tables
 
-function unpack(list, first, last) return c_unpack(list, integer(first or 1), integer(last or #list)) end
+function unpack(list, first, last)
+  first, last = integer(first or 1), integer(last or #list)
+  if last - first > 32 and last - first < 8000 then spend((last - first) / 4) end
+  return c_unpack(list, first, last)
+end
+
+local charging_concat = charging("concat", concat)
+
+function table.concat(list, separator, first, last)
+  -- Empty strings take time and leave no trace in the result.
+  if type(list) == "table" then spend((tonumber(last) or #list) - (tonumber(first) or 1)) end
+  return charging_concat(list, separator, first, last)
+end
+
+function table.maxn(list)
+  local most = 0
+  for key in next, list do
+    if type(key) == "number" and key > most then most = key end
+  end
+  return most
+end
 
 function table.insert(list, ...)
   if select("#", ...) == 2 then spend((#list - integer((...))) / 4) end
@@ -76,9 +121,21 @@ end
 
 -- Strings
 
+for _, name in ipairs({ "format", "lower", "reverse", "sub", "upper" }) do string[name] = charging(name, string[name]) end
+
+local function counted(...)
+  spend(select("#", ...) / 4)
+  return ...
+end
+
+function string.byte(subject, first, last)
+  if last then return counted(byte(subject, first, last)) end
+  return byte(subject, first)
+end
+
 function string.rep(part, count)
   part = text(part)
-  return part == "" and "" or c_rep(part, integer(count))
+  return part == "" and "" or charged(c_rep(part, integer(count)))
 end
 
 local function checked(first, ...)
@@ -93,7 +150,7 @@ local function captures(subject, first, last, ...)
 end
 
 function string.find(subject, pattern, init, plain)
-  pattern = text(pattern)
+  pattern = charged(text(pattern))
   return checked(search(text(subject), pattern, init or 1, plain or not c_find(pattern, "[%^$*+?.(%[%%%-]")))
 end
 
@@ -133,7 +190,7 @@ end
 local function replacement(with, whole, ...)
   if type(with) == "table" then return with[...] or whole end
   if type(with) == "function" then return with(...) or whole end
-  return expand(text(with), whole, ...)
+  return expand(charged(text(with)), whole, ...)
 end
 
 function string.gsub(subject, pattern, with, most)
@@ -148,7 +205,7 @@ function string.gsub(subject, pattern, with, most)
     return true
   end
   while count + 1 <= most and at <= #subject + 1 and replace(checked(search(subject, pattern, at, false))) do end
-  return concat(parts) .. sub(subject, copied + 1), count
+  return charged(concat(parts) .. sub(subject, copied + 1)), count
 end
 
 -- The library `redis`
@@ -189,11 +246,50 @@ redis = {
   end,
 }
 
-setmetatable(_G, {
-  __index = function(_, name) error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end,
-  __newindex = function() error("Attempt to modify a readonly table", 2) end,
-})
+-- Runs
 
-local ok, result = c_pcall(script)
-if ok then return true, result end
-return false, type(result) == "table" and rawget(result, "err") or "ERR " .. tostring(result)
+local globals = {
+  __index = function(_, name)
+    if name ~= "cjson" then error("Script attempted to access nonexistent global variable '" .. tostring(name) .. "'", 2) end
+    cjson = cjson or load_json(error, next, select, tonumber, type)
+    return cjson
+  end,
+  __newindex = function() error("Attempt to modify a readonly table", 2) end,
+}
+setmetatable(_G, globals)
+
+-- Every table that outlives a run and that a script can reach, with a copy of its fields and their number.
+local G, copies, sizes = _G, {}, {}
+for _, shared in ipairs({ G, globals, getmetatable(""), math, redis, string, table }) do
+  local copy, size = {}, 0
+  for name, value in next, shared do copy[name], size = value, size + 1 end
+  copies[shared], sizes[shared] = copy, size
+end
+
+-- Whether the next script would see just what the first one did. Resets the metatables, and fails if a script has protected one.
+local function is_unchanged()
+  rawset(G, "KEYS", nil)
+  rawset(G, "ARGV", nil)
+  for shared, copy in next, copies do
+    setmetatable(shared, shared == G and globals or nil)
+    local size = 0
+    for name, value in next, shared do
+      if copy[name] ~= value then return false end
+      size = size + 1
+    end
+    if size ~= sizes[shared] then return false end
+  end
+  return true
+end
+
+-- Returns true and the script's result, or false and an error reply.
+local function run(script, execute_command, keys, args)
+  execute, cjson = execute_command, nil
+  rawset(G, "KEYS", keys)
+  rawset(G, "ARGV", args)
+  local ok, result = c_pcall(script)
+  if ok then return true, result end
+  return false, type(result) == "table" and rawget(result, "err") or "ERR " .. tostring(result)
+end
+
+return run, is_unchanged

@@ -1,15 +1,19 @@
-//! One run of a script, in a Lua state of its own: no script sees what another has left behind. The state has a limit on memory
-//! and a hook that spends the budget. `prelude.lua` decides what the script can call.
+//! Runs the scripts of one transaction. Their Lua state has a limit on memory and a hook that spends the budget. `prelude.lua`
+//! decides what a script can call.
+//!
+//! A new state costs many times what a short script does. So a script inherits the state of the one before, unless that one has
+//! failed, or has left anything behind that a script could see.
 
-use std::sync::Arc;
-use std::time::Instant;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use bytes::Bytes;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaOptions, LuaResult, LuaString, LuaTable, LuaValue};
-use mlua::{ChunkMode, HookTriggers, IntoLuaMulti, StdLib, VmState};
+use mlua::{ChunkMode, FromLuaMulti, HookTriggers, IntoLuaMulti, StdLib, VmState};
 
-use super::budget::{Budget, STRIDE, Stopped};
+use super::budget::{Budget, STEP_BYTES, STRIDE, Stopped};
 use super::cache::sha1;
+use super::json;
 use super::pattern::{Capture, Failure, Matcher};
 use super::values::{self, Reader};
 use crate::redis::commands::{Command, Kind};
@@ -17,15 +21,55 @@ use crate::redis::draft::Draft;
 use crate::redis::resp::{Outcome, Refusal, Reply, refusal};
 
 /// The memory of one state, including garbage that has not been collected yet.
-const MEMORY_MAX: usize = 32 << 20;
-const PRELUDE: &str = include_str!("prelude.lua");
+pub(super) const MEMORY_MAX: usize = 32 << 20;
+/// A state with more memory in use is not inherited.
+const INHERITED_MAX: usize = 512 << 10;
+
+static PRELUDE: Module = Module::new("=prelude", include_str!("prelude.lua"));
 
 pub(super) struct Call<'a> {
+    pub(super) sha: &'a str,
     pub(super) body: &'a [u8],
     pub(super) keys: &'a [Bytes],
     pub(super) args: &'a [Bytes],
     pub(super) is_read_only: bool,
-    pub(super) end: Instant,
+}
+
+pub(super) struct Sandbox {
+    budget: Arc<Budget>,
+    /// That of the latest script, if it has returned.
+    used: Option<Interpreter>,
+}
+
+/// A state in which the prelude has run, and the two functions that it has returned.
+struct Interpreter {
+    run: LuaFunction,
+    is_unchanged: LuaFunction,
+    /// The latest script, and its SHA-1.
+    compiled: Option<(String, LuaFunction)>,
+    lua: Lua,
+}
+
+/// Lua code of our own, which a process compiles once.
+pub(super) struct Module {
+    name: &'static str,
+    source: &'static str,
+    bytecode: OnceLock<Vec<u8>>,
+}
+
+impl Module {
+    pub(super) const fn new(name: &'static str, source: &'static str) -> Self {
+        Self { name, source, bytecode: OnceLock::new() }
+    }
+
+    pub(super) fn load(&self, lua: &Lua) -> LuaResult<LuaFunction> {
+        if let Some(bytecode) = self.bytecode.get() {
+            return lua.load(&bytecode[..]).set_name(self.name).set_mode(ChunkMode::Binary).into_function();
+        }
+        let function = lua.load(self.source).set_name(self.name).into_function()?;
+        self.bytecode.get_or_init(|| function.dump(false));
+        Ok(function)
+    }
 }
 
 /// Compiles a script without running it.
@@ -33,12 +77,27 @@ pub(super) fn check(body: &[u8]) -> Result<(), Refusal> {
     state(StdLib::NONE).and_then(|lua| compile(&lua, body).map(drop)).map_err(refused)
 }
 
-/// Fails if the script raises an error or reaches a limit. The draft may then have some of its writes.
-pub(super) fn run(call: &Call<'_>, draft: &mut Draft) -> Outcome {
-    let budget = Arc::new(Budget::new(call.end));
-    let outcome = evaluate(call, draft, &budget);
-    budget.spend(0).map_err(refusal)?;
-    outcome.map_err(refused)?
+impl Sandbox {
+    /// `time` is the processor time of all its scripts.
+    pub(super) fn new(time: Duration) -> Self {
+        Self { budget: Budget::new(time).into(), used: None }
+    }
+
+    pub(super) fn is_out_of_time(&self) -> bool {
+        self.budget.is_out_of_time()
+    }
+
+    /// Fails if the script raises an error or reaches a limit. The draft may then have some of its writes.
+    pub(super) fn run(&mut self, call: &Call<'_>, draft: &mut Draft) -> Outcome {
+        self.budget.renew();
+        let inherited = self.used.take().filter(Interpreter::is_as_new);
+        let mut interpreter =
+            inherited.map_or_else(|| Interpreter::new(&self.budget), Ok).map_err(refused)?;
+        self.budget.renew();
+        let outcome = interpreter.evaluate(call, draft, &self.budget);
+        self.budget.spend(0).map_err(refusal)?;
+        outcome.map_err(refused)?.inspect(|_| self.used = Some(interpreter))
+    }
 }
 
 fn state(libraries: StdLib) -> LuaResult<Lua> {
@@ -52,42 +111,70 @@ fn compile(lua: &Lua, body: &[u8]) -> LuaResult<LuaFunction> {
     lua.load(body).set_name("@user_script").set_mode(ChunkMode::Text).into_function()
 }
 
-fn evaluate(call: &Call<'_>, draft: &mut Draft, budget: &Arc<Budget>) -> LuaResult<Outcome> {
-    let lua = state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
-    let script = compile(&lua, call.body)?;
-    lua.globals().raw_set("KEYS", values::strings(&lua, call.keys)?)?;
-    lua.globals().raw_set("ARGV", values::strings(&lua, call.args)?)?;
-    let hooked = budget.clone();
-    lua.set_hook(HookTriggers::new().every_nth_instruction(STRIDE), move |_, _| {
-        hooked.spend(STRIDE.into())?;
-        Ok(VmState::Continue)
-    })?;
-
-    let mut reader = Reader { draft, budget };
-    let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
-        let execute = scope.create_function_mut(|lua, words: LuaTable| {
-            let words = reader.words(&words)?;
-            let reply =
-                execute(reader.draft, words, call.is_read_only).map_err(|_| budget.stop(Stopped::Size))?;
-            values::to_lua(lua, &reply)
-        })?;
-        let search = scope.create_function(|lua, args| search(lua, budget, args))?;
-        let spend = scope.create_function(|_, steps: f64| Ok(budget.spend(steps as u64)?))?;
-        let sha1hex = scope.create_function(|_, text: LuaString| {
+impl Interpreter {
+    fn new(budget: &Arc<Budget>) -> LuaResult<Self> {
+        let lua = state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
+        let search = metered(&lua, budget, search)?;
+        let spend = metered(&lua, budget, |_, budget, steps: f64| Ok(budget.spend(steps as u64)?))?;
+        let sha1hex = metered(&lua, budget, |_, budget, text: LuaString| {
             budget.spend(text.as_bytes().len() as u64 / 4)?;
             Ok(sha1(&text.as_bytes()))
         })?;
-        lua.load(PRELUDE).set_name("=prelude").call((script, execute, search, spend, sha1hex))
-    })?;
+        let budget = budget.clone();
+        let load_json = lua.create_function(move |lua, basics| json::load(lua, &budget, basics))?;
+        let (run, is_unchanged) =
+            PRELUDE.load(&lua)?.call((search, spend, sha1hex, load_json, STEP_BYTES))?;
+        Ok(Self { run, is_unchanged, compiled: None, lua })
+    }
 
-    Ok(match (has_returned, value) {
-        (true, value) => Ok(reader.reply(&value, 0)?),
-        (false, LuaValue::String(why)) => match reader.line(&why)? {
-            why if why.contains("not enough memory") => Err(out_of_memory()),
-            why => Err(Refusal(why)),
-        },
-        (false, _) => Err(refusal("unknown error")),
-    })
+    fn is_as_new(&self) -> bool {
+        self.lua.used_memory() <= INHERITED_MAX && self.is_unchanged.call(()).unwrap_or(false)
+    }
+
+    fn evaluate(&mut self, call: &Call<'_>, draft: &mut Draft, budget: &Arc<Budget>) -> LuaResult<Outcome> {
+        let lua = &self.lua;
+        let script = match &self.compiled {
+            Some((sha, script)) if sha == call.sha => script,
+            Some(_) | None => &self.compiled.insert((call.sha.into(), compile(lua, call.body)?)).1,
+        };
+        let (keys, args) = (values::strings(lua, call.keys)?, values::strings(lua, call.args)?);
+        // Set for each run, which restarts its count.
+        let hooked = budget.clone();
+        lua.set_hook(HookTriggers::new().every_nth_instruction(STRIDE), move |_, _| {
+            hooked.spend(STRIDE.into())?;
+            Ok(VmState::Continue)
+        })?;
+
+        let mut reader = Reader { draft, budget };
+        let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
+            let execute = scope.create_function_mut(|lua, words: LuaTable| {
+                let words = reader.words(&words)?;
+                let reply = execute(reader.draft, words, call.is_read_only)
+                    .map_err(|_| budget.stop(Stopped::Size))?;
+                values::to_lua(lua, &reply)
+            })?;
+            self.run.call((script, execute, keys, args))
+        })?;
+
+        Ok(match (has_returned, value) {
+            (true, value) => Ok(reader.reply(&value, 0)?),
+            (false, LuaValue::String(why)) => match reader.line(&why)? {
+                why if why.contains("not enough memory") => Err(out_of_memory()),
+                why => Err(Refusal(why)),
+            },
+            (false, _) => Err(refusal("unknown error")),
+        })
+    }
+}
+
+/// A function for Lua that spends the budget.
+pub(super) fn metered<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
+    lua: &Lua,
+    budget: &Arc<Budget>,
+    function: fn(&Lua, &Budget, A) -> LuaResult<R>,
+) -> LuaResult<LuaFunction> {
+    let budget = budget.clone();
+    lua.create_function(move |lua, args| function(lua, &budget, args))
 }
 
 /// A command of `redis.call`. Fails if the draft has become too large.

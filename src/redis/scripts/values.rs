@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use mlua::prelude::{Lua, LuaResult, LuaString, LuaTable, LuaValue};
 
-use super::budget::{Budget, Stopped};
+use super::budget::{Budget, STEP_BYTES, Stopped};
 use crate::redis::draft::Draft;
 use crate::redis::resp::{Refusal, Reply, WORD_BYTES};
 
@@ -74,7 +74,7 @@ impl Reader<'_> {
 
     fn charge(&mut self, bytes: usize) -> Result<(), Stopped> {
         self.draft.charge(WORD_BYTES + bytes).map_err(|_| self.budget.stop(Stopped::Size))?;
-        self.budget.spend(1)
+        self.budget.spend(1 + bytes as u64 / STEP_BYTES)
     }
 }
 

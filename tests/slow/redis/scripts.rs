@@ -39,6 +39,12 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
     check("local t = {('x'):rep(999)} for n = 1, 30 do t = {t, t} end return t", "16 MiB");
     check("local s = ('x'):rep(1e6) for n = 1, 99 do redis.call('set', s, '') end", "16 MiB");
     check("for n = 1, 2000 do redis.call('set', n, '') end", "over the limit of 1024");
+    check(
+        "local s, t = ('x'):rep(1e6), {} for n = 1, 40 do t[n] = s end cjson.encode(t)",
+        "32 MiB of memory",
+    );
+    check("cjson.encode_max_depth(1e9) local t = {} t.t = t cjson.encode(t)", "excessive nesting (2001)");
+    check("cjson.decode_max_depth(1e9) cjson.decode(('{\"k\":'):rep(1e5))", "nested data structures (2001)");
     check(&" ".repeat(70_000), "64 KiB");
 }
 
@@ -56,6 +62,7 @@ fn an_endless_script_is_stopped_and_changes_nothing() {
         "table.insert({}, -2^29, 1)",
         "local s, t = ('a'):rep(2^18), {} for n = 1, 1e5 do t[n] = s end table.sort(t)",
         "local s = ('a'):rep(2^16) while true do s:upper() end",
+        "local s = ('a'):rep(2^22) while true do local t = s .. s end",
     ] {
         // A stalled machine may reach the command's deadline first. A script that went on would always reach it.
         eventually_blocking(endless, || {
@@ -68,6 +75,66 @@ fn an_endless_script_is_stopped_and_changes_nothing() {
         });
     }
     alone.call(&["get", "k"]).code(1);
+}
+
+/// Each loop has few instructions, and the node's processor time for scripts is ample.
+#[test]
+fn the_work_of_library_functions_counts_as_instructions() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    // The first call spends nearly all steps at no cost.
+    let before = "local s, t = ('1'):rep(7000), {} for n = 1, 7000 do t[n] = '' end \
+                  pcall(table.insert, 'no table', -39.68e6, 1)";
+    let mut eval =
+        |call: &str| client.call(&["EVAL", &format!("{before} for n = 1, 400 do {call} end"), "0"]);
+    assert_eq!(eval("s:len()"), "$-1");
+    for call in [
+        "s:upper()",
+        "s:lower()",
+        "s:reverse()",
+        "s:sub(2)",
+        "s:rep(1)",
+        "s:byte(1, -1)",
+        "('%s'):format(s)",
+        "s:gsub('^', '')",
+        "tonumber(s)",
+        "unpack(t)",
+        "table.concat(t)",
+        "table.maxn(t)",
+        "redis.call('echo', s)",
+        "cjson.encode(s)",
+        "cjson.decode(s)",
+    ] {
+        let reply = eval(call);
+        assert!(reply.contains("stopped after 10000000 instructions"), "{call}: {reply}");
+    }
+}
+
+#[test]
+fn a_script_sees_nothing_of_those_before_it_in_a_transaction() {
+    let (_alone, port) = start(&[]);
+    let mut client = connect(&port);
+    let look = "EVAL \"return {#KEYS, #ARGV, ('x'):len(), math.floor(1.5), cjson.encode(1 / 3), pcall(function() \
+                return own end), table.own or 0, redis.own or 0, (''):upper(), redis.call('exists', 'k')}\" 0";
+    let first = client.ask(look);
+    assert!(first.starts_with("*10 "), "{first}");
+    for change in [
+        "KEYS[1], ARGV[1] = 1, 1",
+        "rawset(_G, 'own', 1)",
+        "string.len = nil",
+        "math.floor = math.ceil",
+        "redis.own = 1",
+        "getmetatable('').__index = {}",
+        "getmetatable(_G).__index = nil",
+        "setmetatable(_G, nil)",
+        "setmetatable(_G, {__metatable = getmetatable(_G)})",
+        "setmetatable(table, {__index = {own = 1}})",
+        "cjson.encode_number_precision(3)",
+        "next, pairs, rawset = tostring, tostring, tostring",
+    ] {
+        let replies = client.ask(&format!("MULTI\nEVAL \"{change}\" 0\n{look}\n{look}\nEXEC"));
+        assert!(replies.ends_with(&format!("*3 $-1 {first} {first}")), "{change}: {replies}");
+    }
 }
 
 #[test]

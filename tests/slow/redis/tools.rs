@@ -152,6 +152,34 @@ fn string_patterns_match_as_on_a_real_server() {
     }
 }
 
+/// The error of decoding, or the results of encoding the value again, and a number in full.
+const WITH_JSON: &str = "
+    local ok, value = pcall(cjson.decode, ARGV[1])
+    if not ok then return value end
+    return {select(2, pcall(cjson.encode, value)), type(value) == 'number' and ('%.17g'):format(math.abs(value))}";
+
+#[test]
+fn json_is_read_and_written_as_on_a_real_server() {
+    let (_servers, mut ours, mut theirs) = both();
+    let mut random = Random::new(1);
+    let mut some = |parts: &str, most: u64| -> String {
+        let parts = Vec::from_iter(parts.split(';'));
+        (0..=random.below(most)).map(|_| parts[random.below(parts.len() as u64) as usize]).collect()
+    };
+    for _ in 0..400 {
+        let number = some("-;+;0;1;25;999999999;123456;.;.5;e;E-;e+1;e3;0x;aF;p;inf;Infinity;NaN", 5);
+        let escapes = r#"a;é;/;\;\n;\";\u;\u00e9;\uD83D;\ude00;\u0000;00;\x;	"#;
+        let string = format!("\"{}\"", some(escapes, 4));
+        let soup = some(r#"[;[;];{;};{"k":;"l":;,;,;:; ;1;"s";true;false;null;nul;t;x;""#, 7);
+        let members =
+            some(r#""a":1,;"b":[],;"cc":{"d":null},;"e":[1.5,[true]],;"a":"x",;"7":-0,;"long key":2e-7,"#, 8);
+        for text in [number, string, soup, format!("{{{members} \"z\" : 0}}")] {
+            let words = ["EVAL", WITH_JSON, "0", &text];
+            assert_eq!(ours.call(&words), theirs.call(&words), "{text}");
+        }
+    }
+}
+
 #[test]
 fn a_client_needs_tls_and_a_certificate_where_the_listener_has_one() {
     require("redis-cli", &["--version"]);

@@ -1,0 +1,222 @@
+//! `cjson.decode`. As in C, a zero byte ends the text.
+
+use mlua::prelude::{Lua, LuaTable, LuaValue};
+
+use super::{DEPTH_MAX, Failure, VALUE_STEPS, number};
+use crate::redis::scripts::budget::{Budget, STEP_BYTES};
+
+enum Token {
+    /// One of `{}[]:,`.
+    Mark(u8),
+    /// Any value but a table.
+    Value(LuaValue),
+    End,
+    /// Says what was found instead of a token.
+    Invalid(&'static str),
+}
+
+/// A table whose end has not been read yet, and the key of its next value.
+enum Open {
+    Array(LuaTable, usize),
+    Object(LuaTable, LuaValue),
+}
+
+struct Decoder<'a> {
+    lua: &'a Lua,
+    budget: &'a Budget,
+    text: &'a [u8],
+    takes_any_number: bool,
+    /// Where the latest token began, or where it went wrong.
+    start: usize,
+    /// The next byte to read: `start <= at <= text.len()`.
+    at: usize,
+}
+
+pub(super) fn decode(
+    lua: &Lua,
+    budget: &Budget,
+    text: &[u8],
+    settings: &LuaTable,
+) -> Result<LuaValue, Failure> {
+    if text.get(..2).is_some_and(|first| first.contains(&0)) {
+        return Err(Failure::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
+    }
+    budget.spend(text.len() as u64 / STEP_BYTES)?;
+    let takes_any_number = settings.raw_get("decode_invalid_numbers")?;
+    let mut decoder = Decoder { lua, budget, text, takes_any_number, start: 0, at: 0 };
+    let value = decoder.value(DEPTH_MAX.min(settings.raw_get("decode_max_depth")?))?;
+    match decoder.token()? {
+        Token::End => Ok(value),
+        other => Err(decoder.expected("the end", &other)),
+    }
+}
+
+impl Decoder<'_> {
+    fn value(&mut self, depth_max: usize) -> Result<LuaValue, Failure> {
+        let (mut open, mut token) = (Vec::new(), self.token()?);
+        loop {
+            let mut value = match token {
+                Token::Value(value) => value,
+                Token::Mark(b'[' | b'{') if open.len() == depth_max => {
+                    let (depth, at) = (depth_max + 1, self.at);
+                    let why = format!("Found too many nested data structures ({depth}) at character {at}");
+                    return Err(Failure::Invalid(why));
+                }
+                Token::Mark(bracket @ (b'[' | b'{')) => {
+                    match (bracket, self.lua.create_table()?, self.token()?) {
+                        (b'[', table, Token::Mark(b']')) | (b'{', table, Token::Mark(b'}')) => {
+                            LuaValue::Table(table)
+                        }
+                        (b'[', table, first) => {
+                            open.push(Open::Array(table, 1));
+                            token = first;
+                            continue;
+                        }
+                        (_, table, first) => {
+                            open.push(Open::Object(table, self.key(first)?));
+                            token = self.token()?;
+                            continue;
+                        }
+                    }
+                }
+                other => return Err(self.expected("value", &other)),
+            };
+            while let Some(mut innermost) = open.pop() {
+                let Some(ended) = self.store(&mut innermost, std::mem::take(&mut value))? else {
+                    open.push(innermost);
+                    break;
+                };
+                value = LuaValue::Table(ended);
+            }
+            if open.is_empty() {
+                return Ok(value);
+            }
+            token = self.token()?;
+        }
+    }
+
+    /// Stores a value, and reads up to the table's next one. Returns the table if it has no more.
+    fn store(&mut self, open: &mut Open, value: LuaValue) -> Result<Option<LuaTable>, Failure> {
+        self.budget.spend(VALUE_STEPS)?;
+        match open {
+            Open::Array(table, index) => {
+                table.raw_set(*index, value)?;
+                match self.token()? {
+                    Token::Mark(b']') => return Ok(Some(table.clone())),
+                    Token::Mark(b',') => *index += 1,
+                    other => return Err(self.expected("comma or array end", &other)),
+                }
+            }
+            Open::Object(table, key) => {
+                table.raw_set(&*key, value)?;
+                match self.token()? {
+                    Token::Mark(b'}') => return Ok(Some(table.clone())),
+                    Token::Mark(b',') => *key = self.token().and_then(|token| self.key(token))?,
+                    other => return Err(self.expected("comma or object end", &other)),
+                }
+            }
+        }
+        Ok(None)
+    }
+
+    /// Also reads the colon.
+    fn key(&mut self, token: Token) -> Result<LuaValue, Failure> {
+        let Token::Value(key @ LuaValue::String(_)) = token else {
+            return Err(self.expected("object key string", &token));
+        };
+        match self.token()? {
+            Token::Mark(b':') => Ok(key),
+            other => Err(self.expected("colon", &other)),
+        }
+    }
+
+    fn token(&mut self) -> Result<Token, Failure> {
+        self.budget.spend(1)?;
+        self.at += self.text[self.at..].iter().take_while(|byte| b" \t\n\r".contains(byte)).count();
+        self.start = self.at;
+        let rest = &self.text[self.at..];
+        let (token, length) = match rest {
+            [] | [0, ..] => (Token::End, 0),
+            [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (Token::Mark(*mark), 1),
+            [b'"', ..] => return self.string(),
+            _ if rest.starts_with(b"true") => (Token::Value(LuaValue::Boolean(true)), 4),
+            _ if rest.starts_with(b"false") => (Token::Value(LuaValue::Boolean(false)), 5),
+            _ if rest.starts_with(b"null") => (Token::Value(LuaValue::NULL), 4),
+            [first, ..] => {
+                let (is_usual, is_beyond) =
+                    (matches!(first, b'-' | b'0'..=b'9'), number::is_beyond_json(rest));
+                match number::read(rest).filter(|_| if is_beyond { self.takes_any_number } else { is_usual })
+                {
+                    Some((number, length)) => (Token::Value(LuaValue::Number(number)), length),
+                    None if is_usual || is_beyond && self.takes_any_number => {
+                        (Token::Invalid("invalid number"), 0)
+                    }
+                    None => (Token::Invalid("invalid token"), 0),
+                }
+            }
+        };
+        self.at += length;
+        Ok(token)
+    }
+
+    fn string(&mut self) -> Result<Token, Failure> {
+        let mut bytes = Vec::new();
+        self.at += 1;
+        let why = loop {
+            let rest = &self.text[self.at..];
+            let plain = rest.iter().position(|byte| matches!(byte, 0 | b'"' | b'\\')).unwrap_or(rest.len());
+            bytes.extend_from_slice(&rest[..plain]);
+            self.at += plain;
+            self.budget.spend(1)?;
+            let (character, length) = match &rest[plain..] {
+                [b'"', ..] => {
+                    self.at += 1;
+                    return Ok(Token::Value(LuaValue::String(self.lua.create_string(bytes)?)));
+                }
+                [b'\\', own @ (b'"' | b'/' | b'\\'), ..] => (char::from(*own), 2),
+                [b'\\', b'b', ..] => ('\x08', 2),
+                [b'\\', b'f', ..] => ('\x0c', 2),
+                [b'\\', b't', ..] => ('\t', 2),
+                [b'\\', b'n', ..] => ('\n', 2),
+                [b'\\', b'r', ..] => ('\r', 2),
+                escape @ [b'\\', b'u', ..] => match unicode(escape) {
+                    Some(character) => (character, 6 * character.len_utf16()),
+                    None => break "invalid unicode escape code",
+                },
+                [b'\\', ..] => break "invalid escape code",
+                _ => break "unexpected end of string",
+            };
+            bytes.extend_from_slice(character.encode_utf8(&mut [0; 4]).as_bytes());
+            self.at += length;
+        };
+        self.start = self.at;
+        Ok(Token::Invalid(why))
+    }
+
+    fn expected(&self, what: &str, found: &Token) -> Failure {
+        let found = match found {
+            Token::Mark(b'{') => "T_OBJ_BEGIN",
+            Token::Mark(b'}') => "T_OBJ_END",
+            Token::Mark(b'[') => "T_ARR_BEGIN",
+            Token::Mark(b']') => "T_ARR_END",
+            Token::Mark(b':') => "T_COLON",
+            Token::Mark(_) => "T_COMMA",
+            Token::Value(LuaValue::String(_)) => "T_STRING",
+            Token::Value(LuaValue::Number(_)) => "T_NUMBER",
+            Token::Value(LuaValue::Boolean(_)) => "T_BOOLEAN",
+            Token::Value(_) => "T_NULL",
+            Token::End => "T_END",
+            Token::Invalid(why) => why,
+        };
+        Failure::Invalid(format!("Expected {what} but found {found} at character {}", self.start + 1))
+    }
+}
+
+/// The character of an escape `\uXXXX`, or of two that are a surrogate pair.
+fn unicode(text: &[u8]) -> Option<char> {
+    let unit = |escape: &[u8]| {
+        let digits = escape.strip_prefix(b"\\u")?;
+        digits.iter().try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))
+    };
+    char::decode_utf16(text.chunks_exact(6).map_while(unit)).next()?.ok()
+}

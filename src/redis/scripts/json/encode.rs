@@ -1,0 +1,191 @@
+//! `cjson.encode`. A table is an array if its keys are all positive integers, and so an empty one is an object.
+
+use mlua::prelude::{Lua, LuaFunction, LuaTable, LuaValue};
+
+use super::{DEPTH_MAX, Failure, VALUE_STEPS, number};
+use crate::redis::scripts::budget::{Budget, STEP_BYTES};
+use crate::redis::scripts::sandbox::MEMORY_MAX;
+
+/// A table whose end has not been written yet.
+enum Open {
+    Array {
+        table: LuaTable,
+        written: usize,
+        length: usize,
+    },
+    /// `key` is the latest that was written, and nil at first.
+    Object {
+        table: LuaTable,
+        key: LuaValue,
+    },
+}
+
+struct Encoder<'a> {
+    budget: &'a Budget,
+    settings: &'a LuaTable,
+    /// Lua's `next`, which gives the keys of an object their order.
+    next: &'a LuaFunction,
+    digits: usize,
+    text: Vec<u8>,
+}
+
+pub(super) fn encode(
+    lua: &Lua,
+    budget: &Budget,
+    value: LuaValue,
+    settings: &LuaTable,
+    next: &LuaFunction,
+) -> Result<LuaValue, Failure> {
+    let depth_max = DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
+    let digits = settings.raw_get("encode_number_precision")?;
+    let mut encoder = Encoder { budget, settings, next, digits, text: Vec::new() };
+    let (mut open, mut due) = (Vec::new(), Some(value));
+    loop {
+        match due {
+            Some(LuaValue::Table(_)) if open.len() == depth_max => {
+                return Err(Failure::Invalid(format!(
+                    "Cannot serialise, excessive nesting ({})",
+                    depth_max + 1
+                )));
+            }
+            Some(value) => open.extend(encoder.begin(value)?),
+            None => drop(open.pop()),
+        }
+        let Some(innermost) = open.last_mut() else {
+            return Ok(LuaValue::String(lua.create_string(encoder.text)?));
+        };
+        due = encoder.advance(innermost)?;
+    }
+}
+
+impl Encoder<'_> {
+    /// Writes a value, but of a table only its bracket.
+    fn begin(&mut self, value: LuaValue) -> Result<Option<Open>, Failure> {
+        self.budget.spend(VALUE_STEPS)?;
+        match value {
+            LuaValue::Table(table) => {
+                let length = self.array_length(&table)?;
+                self.write(if length > 0 { b"[" } else { b"{" })?;
+                return Ok(Some(match length {
+                    0 => Open::Object { table, key: LuaValue::Nil },
+                    _ => Open::Array { table, written: 0, length },
+                }));
+            }
+            LuaValue::String(text) => self.string(&text.as_bytes())?,
+            LuaValue::Boolean(truth) => self.write(if truth { b"true" } else { b"false" })?,
+            value if value.is_nil() || value.is_null() => self.write(b"null")?,
+            value => self.number(as_number(&value).ok_or_else(|| unfit(&value, "type not supported"))?)?,
+        }
+        Ok(None)
+    }
+
+    /// Writes what comes before the table's next value and returns that value, or else writes the table's end.
+    fn advance(&mut self, open: &mut Open) -> Result<Option<LuaValue>, Failure> {
+        match open {
+            Open::Array { written, length, .. } if written == length => self.write(b"]").map(|()| None),
+            Open::Array { table, written, .. } => {
+                self.write(if *written > 0 { b"," } else { b"" })?;
+                *written += 1;
+                Ok(Some(table.raw_get(*written)?))
+            }
+            Open::Object { table, key } => {
+                let (is_first, value) =
+                    (key.is_nil(), self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?);
+                *key = value.0;
+                if key.is_nil() {
+                    return self.write(b"}").map(|()| None);
+                }
+                self.write(if is_first { b"" } else { b"," })?;
+                self.key(key).map(|()| Some(value.1))
+            }
+        }
+    }
+
+    /// 0 for an object.
+    fn array_length(&self, table: &LuaTable) -> Result<usize, Failure> {
+        let (mut length, mut items) = (0, 0_usize);
+        for pair in table.pairs::<LuaValue, LuaValue>() {
+            self.budget.spend(VALUE_STEPS / 2)?;
+            match as_number(&pair?.0) {
+                Some(key) if key.fract() == 0.0 && (1.0..=f64::from(i32::MAX)).contains(&key) => {
+                    (length, items) = (length.max(key as usize), items + 1);
+                }
+                Some(_) | None => return Ok(0),
+            }
+        }
+        if length == items {
+            return Ok(length);
+        }
+        let (ratio, safe): (usize, usize) =
+            (self.settings.raw_get("sparse_ratio")?, self.settings.raw_get("sparse_safe")?);
+        match ratio > 0 && length > items.saturating_mul(ratio) && length > safe {
+            false => Ok(length),
+            true if self.settings.raw_get("sparse_convert")? => Ok(0),
+            true => Err(Failure::Invalid("Cannot serialise table: excessively sparse array".into())),
+        }
+    }
+
+    fn key(&mut self, key: &LuaValue) -> Result<(), Failure> {
+        self.budget.spend(VALUE_STEPS)?;
+        if let LuaValue::String(text) = key {
+            self.string(&text.as_bytes())?;
+            return self.write(b":");
+        }
+        let number = as_number(key).ok_or_else(|| unfit(key, "table key must be a number or string"))?;
+        self.write(b"\"")?;
+        self.number(number)?;
+        self.write(b"\":")
+    }
+
+    fn number(&mut self, number: f64) -> Result<(), Failure> {
+        if number.is_finite() {
+            self.budget.spend(VALUE_STEPS)?;
+            return self.write(number::print(number, self.digits).as_bytes());
+        }
+        match self.settings.raw_get("encode_invalid_numbers")? {
+            LuaValue::Boolean(false) => Err(unfit(&LuaValue::Number(number), "must not be NaN or Inf")),
+            LuaValue::Boolean(true) => self.write(number.to_string().to_ascii_lowercase().as_bytes()),
+            _ => self.write(b"null"),
+        }
+    }
+
+    fn string(&mut self, mut rest: &[u8]) -> Result<(), Failure> {
+        self.budget.spend(rest.len() as u64 / STEP_BYTES)?;
+        self.write(b"\"")?;
+        while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f))
+        {
+            self.budget.spend(1)?;
+            self.write(&rest[..at])?;
+            match rest[at] {
+                0x08 => self.write(b"\\b")?,
+                0x0c => self.write(b"\\f")?,
+                b'\t' => self.write(b"\\t")?,
+                b'\n' => self.write(b"\\n")?,
+                b'\r' => self.write(b"\\r")?,
+                byte @ (b'"' | b'/' | b'\\') => self.write(&[b'\\', byte])?,
+                byte => self.write(format!("\\u{byte:04x}").as_bytes())?,
+            }
+            rest = &rest[at + 1..];
+        }
+        self.write(rest)?;
+        self.write(b"\"")
+    }
+
+    /// A table can hold one string many times, so the text may be far larger than the state.
+    fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+        if self.text.len() + bytes.len() > MEMORY_MAX {
+            return Err(Failure::Invalid("not enough memory".into()));
+        }
+        self.text.extend_from_slice(bytes);
+        Ok(())
+    }
+}
+
+fn as_number(value: &LuaValue) -> Option<f64> {
+    value.as_number().or(value.as_integer().map(|integer| integer as f64))
+}
+
+fn unfit(value: &LuaValue, why: &str) -> Failure {
+    let kind = if value.is_null() { "userdata" } else { value.type_name() };
+    Failure::Invalid(format!("Cannot serialise {kind}: {why}"))
+}

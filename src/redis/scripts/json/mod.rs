@@ -1,0 +1,64 @@
+//! The library `cjson`, with the results and messages of Lua CJSON 2.1.0, which Redis has. Its dialect is not quite JSON: strings
+//! are bytes, and numbers are whatever C reads. Neither direction recurses, so no nesting can overflow the thread's stack.
+
+mod decode;
+mod encode;
+mod number;
+
+use std::sync::Arc;
+
+use mlua::IntoLuaMulti;
+use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaResult, LuaTable, LuaValue};
+
+use super::budget::{Budget, Stopped};
+use super::sandbox::{Module, metered};
+
+/// The deepest nesting, whatever a script sets. Each level holds two of the 8,000 references that Rust can have into a state.
+const DEPTH_MAX: usize = 2_000;
+/// What one value costs, besides its bytes.
+const VALUE_STEPS: u64 = 8;
+
+static LIBRARY: Module = Module::new("=cjson", include_str!("library.lua"));
+
+enum Failure {
+    /// For the script, which may catch it.
+    Invalid(String),
+    Lua(mlua::Error),
+}
+
+impl From<mlua::Error> for Failure {
+    fn from(error: mlua::Error) -> Self {
+        Self::Lua(error)
+    }
+}
+
+impl From<Stopped> for Failure {
+    fn from(why: Stopped) -> Self {
+        Self::Lua(why.into())
+    }
+}
+
+/// Lua's `error`, `next`, `select`, `tonumber` and `type`, as they were before the script could replace them.
+type Basics = (LuaFunction, LuaFunction, LuaFunction, LuaFunction, LuaFunction);
+
+/// A new table `cjson`, with the default settings.
+pub(super) fn load(lua: &Lua, budget: &Arc<Budget>, basics: Basics) -> LuaResult<LuaTable> {
+    let encode =
+        metered(lua, budget, |lua, budget, (value, settings, next): (LuaValue, LuaTable, LuaFunction)| {
+            results(lua, encode::encode(lua, budget, value, &settings, &next))
+        })?;
+    let decode = metered(lua, budget, |lua, budget, (text, settings): (mlua::String, LuaTable)| {
+        results(lua, decode::decode(lua, budget, &text.as_bytes(), &settings))
+    })?;
+    let (error, next, select, tonumber, kind) = basics;
+    LIBRARY.load(lua)?.call((encode, decode, LuaValue::NULL, error, next, select, tonumber, kind))
+}
+
+/// As those of `pcall`.
+fn results(lua: &Lua, outcome: Result<LuaValue, Failure>) -> LuaResult<LuaMultiValue> {
+    match outcome {
+        Ok(value) => (true, value).into_lua_multi(lua),
+        Err(Failure::Invalid(why)) => (false, why).into_lua_multi(lua),
+        Err(Failure::Lua(error)) => Err(error),
+    }
+}

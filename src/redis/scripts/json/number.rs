@@ -1,0 +1,74 @@
+//! Numbers as C prints and reads them.
+
+/// `%.{digits}g` of a finite number.
+pub(super) fn print(number: f64, digits: usize) -> String {
+    let scientific = format!("{number:.*e}", digits.saturating_sub(1));
+    let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
+    let exponent: i64 = exponent.parse().unwrap_or(0);
+    match usize::try_from(digits as i64 - 1 - exponent) {
+        Ok(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")).into(),
+        Ok(_) | Err(_) => format!("{}e{exponent:+03}", trimmed(mantissa)),
+    }
+}
+
+fn trimmed(number: &str) -> &str {
+    if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number }
+}
+
+/// Whether `text` begins with what C may read as a number, and JSON does not.
+pub(super) fn is_beyond_json(text: &[u8]) -> bool {
+    let unsigned = text.strip_prefix(b"-").unwrap_or(text);
+    text.starts_with(b"+")
+        || matches!(unsigned, [b'0', b'x' | b'X' | b'0'..=b'9', ..])
+        || begins(unsigned, "inf")
+        || begins(unsigned, "nan")
+}
+
+/// `strtod`: the number at the start of `text`, and its length.
+pub(super) fn read(text: &[u8]) -> Option<(f64, usize)> {
+    let sign = usize::from(matches!(text, [b'+' | b'-', ..]));
+    let unsigned = &text[sign..];
+    let (size, length) = match ["infinity", "inf", "nan"].into_iter().find(|word| begins(unsigned, word)) {
+        Some(word) => (word.parse().ok()?, word.len()),
+        None => hexadecimal(unsigned).or_else(|| decimal(unsigned))?,
+    };
+    Some((if text.starts_with(b"-") { -size } else { size }, sign + length))
+}
+
+fn begins(text: &[u8], word: &str) -> bool {
+    text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+fn decimal(text: &[u8]) -> Option<(f64, usize)> {
+    let (whole, fraction) = mantissa(text, u8::is_ascii_digit)?;
+    let length = whole + fraction + exponent(&text[whole + fraction..], "e");
+    Some((str::from_utf8(&text[..length]).ok()?.parse().ok()?, length))
+}
+
+fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
+    let text = text.get(2..).filter(|_| begins(text, "0x"))?;
+    let (whole, fraction) = mantissa(text, u8::is_ascii_hexdigit)?;
+    let (digits, rest) = text.split_at(whole + fraction);
+    let digits = digits.iter().filter_map(|digit| char::from(*digit).to_digit(16));
+    let size = digits.fold(0.0, |size, digit| size * 16.0 + f64::from(digit));
+    let exponent = exponent(rest, "p");
+    let power: f64 =
+        rest.get(1..exponent).and_then(|power| str::from_utf8(power).ok()?.parse().ok()).unwrap_or(0.0);
+    let scale = (power - 4.0 * fraction.saturating_sub(1) as f64).exp2();
+    Some((if size == 0.0 { size } else { size * scale }, 2 + whole + fraction + exponent))
+}
+
+/// The lengths of the whole part, and of the fraction with its point. `None` if neither has a digit.
+fn mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
+    let digits = |text: &[u8]| text.iter().take_while(|byte| is_digit(byte)).count();
+    let whole = digits(text);
+    let fraction = text[whole..].strip_prefix(b".").map_or(0, |rest| 1 + digits(rest));
+    (whole > 0 || fraction > 1).then_some((whole, fraction))
+}
+
+/// The length of the exponent at the start of `text`, with its letter; 0 if there is none.
+fn exponent(text: &[u8], letter: &str) -> usize {
+    let head = 1 + usize::from(matches!(text, [_, b'+' | b'-', ..]));
+    let digits = text.iter().skip(head).take_while(|byte| byte.is_ascii_digit()).count();
+    if begins(text, letter) && digits > 0 { head + digits } else { 0 }
+}
