@@ -44,6 +44,10 @@ impl Audience {
         }
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.counts().is_empty()
+    }
+
     /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
     fn of(&self, channel: &Bytes, draft: &mut Draft) -> crate::Result<usize> {
         let counts = self.counts();

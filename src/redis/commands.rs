@@ -182,10 +182,11 @@ impl Kind {
 impl Command {
     pub(super) fn of(words: Vec<Bytes>) -> Result<Self, Refusal> {
         let mut words = words.into_iter();
-        let name = upper(&words.next().unwrap_or_default());
-        // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
-        let name = if name == "POST" || name == "HOST:" { "QUIT" } else { &name };
-        let (name, arity, keys, kind) = row(name).ok_or_else(|| unknown(name))?;
+        let word = words.next().unwrap_or_default();
+        // Most clients send upper case, which needs no copy.
+        let known =
+            Some(&word).filter(|word| word.len() <= 16).and_then(|word| row(str::from_utf8(word).ok()?));
+        let (name, arity, keys, kind) = known.map_or_else(|| row_of_any_case(&word), Ok)?;
         let command = Self { name, args: words.collect(), kind: *kind, keys: *keys };
         if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.miscounted()) }
     }
@@ -227,6 +228,13 @@ impl Command {
     pub(super) fn memory(&self) -> usize {
         size_of::<Self>() + self.args.iter().map(|word| WORD_BYTES + word.len()).sum::<usize>()
     }
+}
+
+fn row_of_any_case(word: &[u8]) -> Result<&'static Row, Refusal> {
+    let name = upper(word);
+    // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
+    let name = if name == "POST" || name == "HOST:" { "QUIT" } else { &name };
+    row(name).ok_or_else(|| unknown(name))
 }
 
 fn unknown(name: &str) -> Refusal {

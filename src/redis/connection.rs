@@ -3,7 +3,7 @@
 
 use std::future::poll_fn;
 use std::io;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -17,6 +17,8 @@ use super::resp::Parser;
 use super::session::Session;
 
 const READ_BYTES: usize = 16 << 10;
+/// An output buffer of up to this size is used again.
+const OUTPUT_KEPT: usize = 1 << 10;
 /// How long a client has to read one batch of replies before the next batch is produced.
 const READER_PAUSE: Duration = Duration::from_millis(50);
 /// How long replies are held back while the rest of a pipeline is refused.
@@ -30,40 +32,46 @@ pub(super) trait Stream: AsyncRead + AsyncWrite + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
 
+/// Once `cut_off` returns, the connection ends between two commands, without an error that a client could take for a reply.
 pub(super) async fn serve(
     stream: Pin<Box<dyn Stream>>,
     mut session: Session,
     mut place: Place,
+    cut_off: impl Future<Output = ()>,
 ) -> io::Result<()> {
+    let mut cut_off = pin!(cut_off);
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (mut parser, mut input, mut unsent) = (Parser::default(), BytesMut::new(), false);
     let (mut login_ends, mut has_more) = (Instant::now() + LOGIN, false);
     while session.is_open() {
         input.reserve(READ_BYTES);
         unsent |= !session.output.is_empty();
-        let is_in = session.is_in();
+        let (is_in, is_subscribed) = (session.is_in(), !session.subscriptions.is_empty());
         if is_in && !place.log_in() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
         }
 
+        // A timer is made only where its branch is enabled.
+        let pause = if unsent { READER_PAUSE } else { Duration::ZERO };
         tokio::select! {
             biased;
-            () = sleep_until(login_ends), if !is_in => break,
+            () = async move { sleep_until(login_ends).await }, if !is_in => break,
             sent = poll_fn(|context| send(context, &mut writer, &mut session.output)), if unsent => {
                 sent?;
                 unsent = false;
             }
-            () = sleep(if unsent { READER_PAUSE } else { Duration::ZERO }), if has_more => {
+            () = &mut cut_off => break,
+            () = async move { sleep(pause).await }, if has_more => {
                 has_more = take(&mut session, &mut parser, &mut input, &mut reader).await?;
             }
             read = reader.read_buf(&mut input), if !has_more => match read? {
                 0 => break,
                 _ => has_more = take(&mut session, &mut parser, &mut input, &mut reader).await?,
             },
-            event = session.subscriptions.next() => session.announce(event),
+            event = session.subscriptions.next(), if is_subscribed => session.announce(event),
         }
-        if is_in {
+        if is_in && !session.is_in() {
             // `RESET` logs the client out, and the login timeout then applies again.
             login_ends = Instant::now() + LOGIN;
         }
@@ -89,6 +97,9 @@ async fn take(
     reader: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<bool> {
     let mut has_more = session.take(parser, input).await;
+    if !session.is_late() {
+        return Ok(has_more);
+    }
     // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
     let flush_at = Instant::now() + REFUSING_MAX;
     while session.is_open() && session.is_late() {
@@ -117,7 +128,9 @@ fn send(
             written => output.advance(written),
         }
     }
-    // Free the buffer, which a large reply may have grown.
-    *output = BytesMut::new();
+    // Frees the buffer if a large reply has grown it.
+    if output.try_reclaim(OUTPUT_KEPT + 1) {
+        *output = BytesMut::new();
+    }
     Pin::new(writer).poll_flush(context)
 }

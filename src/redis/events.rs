@@ -1,4 +1,7 @@
 //! One connection's subscriptions. Keyspace events are a watch of database 0, and messages a watch of the key that carries them.
+//!
+//! A watch lags behind the log, so a subscription begins and ends at a log index that a quorum has confirmed: it gets nothing up
+//! to the first, and everything up to the second before its end is confirmed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,16 +20,34 @@ const TOPICS_MAX: usize = 1_024;
 
 /// The subscriptions of one connection.
 pub(super) struct Subscriptions {
-    topics: BTreeMap<(Topic, Bytes), Glob>,
+    topics: BTreeMap<(Topic, Bytes), Subscription>,
     audience: Arc<Audience>,
+    /// Pinned to the cluster whose log the indexes belong to, while there are subscriptions.
+    clerk: Option<Clerk>,
     /// Each watch starts with the first subscription that needs it, and ends with the last subscription of all.
     events: Option<Watch>,
     messages: Option<Watch>,
 }
 
+struct Subscription {
+    pattern: Glob,
+    /// Only entries after this log index are delivered.
+    after: u64,
+}
+
+/// What one log entry has published.
+pub(super) struct Published {
+    pub(super) index: u64,
+    /// Channels and payloads.
+    pub(super) messages: Vec<[Bytes; 2]>,
+}
+
+/// A watch has a gap, or has ended.
+pub(super) struct Missed;
+
 impl Subscriptions {
     pub(super) fn new(audience: Arc<Audience>) -> Self {
-        Self { topics: BTreeMap::new(), audience, events: None, messages: None }
+        Self { topics: BTreeMap::new(), audience, clerk: None, events: None, messages: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -44,26 +65,36 @@ impl Subscriptions {
             return Err(refusal(format!("a connection has {TOPICS_MAX} subscriptions at most")));
         }
         let patterns = names.iter().map(|name| checked(topic, name)).collect::<Result<Vec<_>, _>>()?;
+        let clerk = self.clerk.clone().unwrap_or_else(|| clerk.with_one_cluster());
+        // A new watch begins at such an index by itself.
+        let after = if self.is_empty() { None } else { Some(clerk.read_index().await?) };
         let mut events = None;
         if self.events.is_none()
             && names.iter().zip(&patterns).any(|(name, glob)| gets_events(topic, name, glob))
         {
-            events = Some(clerk.watch(Keys::prefix(""), None).await?);
+            events = Some(clerk.watch(Keys::prefix(""), after).await?);
         }
         if self.messages.is_none() && !names.iter().all(|name| channels::is_reserved(name)) {
-            self.messages = Some(clerk.watch(Keys::prefix(channels::KEY), None).await?);
+            self.messages = Some(clerk.watch(Keys::prefix(channels::KEY), after).await?);
         }
-        self.events = self.events.take().or(events);
+        (self.events, self.clerk) = (self.events.take().or(events), Some(clerk));
         let add = |(name, pattern): (&Bytes, Glob)| {
-            if self.topics.insert((topic, name.clone()), pattern).is_none() {
+            self.topics.entry((topic, name.clone())).or_insert_with(|| {
                 self.audience.join((topic, name.clone()));
-            }
+                Subscription { pattern, after: after.unwrap_or(0) }
+            });
             self.confirmation(topic, "subscribe", Some(name.clone()))
         };
         Ok(names.iter().zip(patterns).map(add).collect())
     }
 
-    /// With no names, removes all subscriptions of this kind.
+    /// A log index that covers all that was published so far. `None` without subscriptions.
+    pub(super) async fn published_index(&self) -> crate::Result<Option<u64>> {
+        let Some(clerk) = &self.clerk else { return Ok(None) };
+        clerk.read_index().await.map(Some)
+    }
+
+    /// With no names, removes all subscriptions of this kind. What they have not been given yet is lost.
     pub(super) fn remove(&mut self, topic: Topic, mut names: Vec<Bytes>) -> Vec<Reply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
@@ -76,7 +107,7 @@ impl Subscriptions {
                 self.audience.leave((topic, name.clone()));
             }
             if self.topics.is_empty() {
-                (self.events, self.messages) = (None, None);
+                (self.clerk, self.events, self.messages) = (None, None, None);
             }
             self.confirmation(topic, "unsubscribe", Some(name))
         };
@@ -88,24 +119,30 @@ impl Subscriptions {
         Reply::Push(vec![Reply::text(verb), Reply::value(name), Reply::count(self.topics.len())])
     }
 
-    /// The channels and payloads of the next log entry, or `None` if some were missed. Never returns without subscriptions.
-    pub(super) async fn next(&mut self) -> Option<Vec<[Bytes; 2]>> {
-        let carries_messages = |change: &&Change| change.key == channels::KEY;
+    /// The next log entry that has published anything. Never returns without subscriptions.
+    pub(super) async fn next(&mut self) -> Result<Published, Missed> {
         tokio::select! {
-            changes = changes(&mut self.events) => {
-                Some(changes?.iter().filter(|change| !carries_messages(change)).flat_map(events).collect())
-            }
-            changes = changes(&mut self.messages) => {
-                let changes = changes?;
-                let stored = changes.iter().filter(carries_messages).filter_map(|change| change.now.as_ref());
-                Some(stored.flat_map(|now| channels::decode(&now.value)).collect())
-            }
+            event = next_of(&mut self.events) => published(event, keyspace_events),
+            event = next_of(&mut self.messages) => published(event, messages),
         }
     }
 
-    /// One push for each subscription that matches the channel.
-    pub(super) fn pushes(&self, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
-        let push = |((topic, own), pattern): (&(Topic, Bytes), &Glob)| {
+    /// As [`next`](Self::next), up to a log index.
+    pub(super) async fn next_until(&mut self, index: u64) -> Result<Option<Published>, Missed> {
+        for (watch, decode) in [(&mut self.events, keyspace_events as Decode), (&mut self.messages, messages)]
+        {
+            if let Some(watch) = watch
+                && let Some(event) = watch.next_until(index).await.transpose()
+            {
+                return published(event, decode).map(Some);
+            }
+        }
+        Ok(None)
+    }
+
+    /// One push for each subscription that matches the channel, and that began before the entry at `index`.
+    pub(super) fn pushes(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
+        let push = |((topic, own), Subscription { pattern, .. }): (&(Topic, Bytes), &Subscription)| {
             let head = match topic {
                 Topic::Channel if own == channel => vec!["message".into()],
                 Topic::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
@@ -114,7 +151,7 @@ impl Subscriptions {
             let words = head.into_iter().chain([channel.clone(), payload.clone()]);
             Some(Reply::Push(words.map(Reply::Bulk).collect()))
         };
-        self.topics.iter().filter_map(push).collect()
+        self.topics.iter().filter(|(_, subscription)| subscription.after < index).filter_map(push).collect()
     }
 }
 
@@ -124,16 +161,33 @@ impl Drop for Subscriptions {
     }
 }
 
-async fn changes(watch: &mut Option<Watch>) -> Option<Vec<Change>> {
+async fn next_of(watch: &mut Option<Watch>) -> crate::Result<Event> {
     let Some(watch) = watch else { return std::future::pending().await };
-    match watch.next().await.ok()? {
-        Event::Changes { changes, .. } => Some(changes),
-        Event::Gap { .. } => None,
+    watch.next().await
+}
+
+/// The channels and payloads that one watch finds in a change.
+type Decode = fn(&Change) -> Vec<[Bytes; 2]>;
+
+fn published(event: crate::Result<Event>, decode: Decode) -> Result<Published, Missed> {
+    match event {
+        Ok(Event::Changes { index, changes }) => {
+            Ok(Published { index, messages: changes.iter().flat_map(decode).collect() })
+        }
+        Ok(Event::Gap { .. }) | Err(_) => Err(Missed),
     }
 }
 
-/// The channels and payloads of a change's two keyspace events.
-fn events(change: &Change) -> [[Bytes; 2]; 2] {
+fn messages(change: &Change) -> Vec<[Bytes; 2]> {
+    let stored = change.now.iter().filter(|_| change.key == channels::KEY);
+    stored.flat_map(|now| channels::decode(&now.value)).collect()
+}
+
+/// Two for each change, except of the key that carries messages.
+fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
+    if change.key == channels::KEY {
+        return Vec::new();
+    }
     let event = Bytes::from(match change.now {
         Some(_) => "set",
         None if change.expired => "expired",
@@ -141,6 +195,7 @@ fn events(change: &Change) -> [[Bytes; 2]; 2] {
     });
     [(BY_KEY, &change.key, &event), (BY_EVENT, &event, &change.key)]
         .map(|(family, name, payload)| [[family, name].concat().into(), payload.clone()])
+        .into()
 }
 
 fn gets_events(topic: Topic, name: &[u8], pattern: &Glob) -> bool {

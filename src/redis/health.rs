@@ -1,24 +1,38 @@
-//! Whether this member can reach a quorum, for `PING`, `INFO`, `ROLE` and `SENTINEL`.
+//! Whether this member can reach a quorum, for `PING`, `INFO`, `ROLE` and `SENTINEL`, and for closing the connections of a member
+//! that is cut off: a Sentinel client looks for another master only when its connection ends.
 
+use std::convert::Infallible;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use tokio::time::Instant;
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, timeout};
 
-use crate::Clerk;
+use super::channels::Audience;
+use crate::{Clerk, Error};
 
 /// How long a confirmation is reused, so that most `PING`s need no round of heartbeats.
 const FRESH: Duration = Duration::from_millis(250);
+/// The time between checks while there are subscribers, who send nothing that could time out.
+const CHECK_PAUSE: Duration = Duration::from_secs(1);
 
 pub(super) struct Health {
     clerk: Clerk,
     /// When the latest successful check began.
     confirmed: Mutex<Option<Instant>>,
+    doubted: Notify,
+    /// When the latest checks began that found this member cut off.
+    cut_off: watch::Sender<Option<Instant>>,
 }
 
 impl Health {
     pub(super) fn new(clerk: &Clerk) -> Self {
-        Self { clerk: clerk.clone(), confirmed: Mutex::default() }
+        Self {
+            clerk: clerk.clone(),
+            confirmed: Mutex::default(),
+            doubted: Notify::new(),
+            cut_off: watch::Sender::new(None),
+        }
     }
 
     /// Succeeds if a quorum has just confirmed a leader. Waits for an election until `end`.
@@ -30,5 +44,37 @@ impl Health {
             *confirmed() = Some(now);
         }
         Ok(())
+    }
+
+    /// Has [`guard`](Self::guard) check the quorum.
+    pub(super) fn doubt(&self) {
+        self.doubted.notify_one();
+    }
+
+    /// Checks the quorum when it is in doubt, and regularly while there are subscribers. Each check may take `deadline`.
+    pub(super) async fn guard(&self, audience: &Audience, deadline: Duration) -> Infallible {
+        loop {
+            match audience.is_empty() {
+                true => self.doubted.notified().await,
+                false => drop(timeout(CHECK_PAUSE, self.doubted.notified()).await),
+            }
+            let begun = Instant::now();
+            // Twice, because one check also fails if this process has stalled.
+            if self.finds_no_quorum(deadline).await && self.finds_no_quorum(deadline).await {
+                tracing::debug!("no quorum is reachable: the Redis connections are closed");
+                self.cut_off.send_replace(Some(begun));
+            }
+        }
+    }
+
+    /// Overload is no reason to close connections.
+    async fn finds_no_quorum(&self, deadline: Duration) -> bool {
+        !matches!(self.confirm(Instant::now() + deadline).await, Ok(()) | Err(Error::Busy(_)))
+    }
+
+    /// Returns once checks that began after `opened` have found this member cut off. A newer connection is left time to ask
+    /// `SENTINEL`, or to learn from a reply what is wrong.
+    pub(super) async fn cut_off_since(&self, opened: Instant) {
+        drop(self.cut_off.subscribe().wait_for(|begun| *begun >= Some(opened)).await);
     }
 }

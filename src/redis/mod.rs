@@ -33,7 +33,7 @@
 // | `channels`         | `PUBLISH`                                                 |
 // | `events`           | subscriptions to messages and keyspace events             |
 // | `server_info`      | server information for connecting clients                 |
-// | `health`           | whether a quorum is reachable                             |
+// | `health`           | whether a quorum is reachable, and when clients must go   |
 // | `sentinel`         | `SENTINEL`                                                |
 // | `glob`             | key and channel patterns                                  |
 
@@ -116,7 +116,7 @@ pub struct Options {
     /// Whether clients may run Lua scripts. True by default.
     #[cfg(feature = "redis-scripts")]
     pub scripts: bool,
-    /// For tests on busy machines: the time for a command. Its scripts get a third of that.
+    /// For tests on busy machines: the time for a command. Its scripts get a third of that as processor time.
     #[doc(hidden)]
     pub deadline: Duration,
 }
@@ -255,7 +255,14 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     let unbound = |source| ListenError::Bind { address: options.address, source };
     let socket = TcpListener::bind(options.address).await.map_err(unbound)?;
     let address = socket.local_addr().map_err(unbound)?;
-    Ok(Listener { address, task: tokio::spawn(accept(socket, server.into())) })
+    let (server, deadline) = (Arc::new(server), options.deadline);
+    let task = tokio::spawn(async move {
+        tokio::select! {
+            () = accept(socket, server.clone()) => {}
+            never = server.health.guard(&server.stores[0].database.audience, deadline) => match never {},
+        }
+    });
+    Ok(Listener { address, task })
 }
 
 impl Listener {
@@ -293,7 +300,7 @@ async fn accept(socket: TcpListener, server: Arc<Server>) {
 }
 
 async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
-    let evicted = place.evicted.clone();
+    let (evicted, opened) = (place.evicted.clone(), tokio::time::Instant::now());
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
@@ -302,7 +309,8 @@ async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
-        connection::serve(stream, Session::new(server.clone(), id, own), place).await
+        let cut_off = server.health.cut_off_since(opened);
+        connection::serve(stream, Session::new(server.clone(), id, own), place, cut_off).await
     };
     let ended = tokio::select! {
         ended = served => ended,

@@ -3,6 +3,7 @@
 mod login;
 mod multi;
 mod pipeline;
+mod subscribing;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -89,7 +90,8 @@ impl Session {
     async fn run(&mut self, command: Result<Command, Refusal>) {
         match command.and_then(|command| self.admit(command)) {
             Ok(Some(command)) => match self.carry_out(command).await {
-                Ok(replies) => self.reply_all(replies),
+                Ok(Some(reply)) => self.reply(reply),
+                Ok(None) => {}
                 Err(refusal) => {
                     self.note_failure(&refusal);
                     self.reply(Reply::Error(refusal));
@@ -135,7 +137,8 @@ impl Session {
         self.version == Version::Two && !self.subscriptions.is_empty()
     }
 
-    async fn carry_out(&mut self, mut command: Command) -> Result<Vec<Reply>, Refusal> {
+    /// Returns the reply, unless the command has written its own.
+    async fn carry_out(&mut self, mut command: Command) -> Result<Option<Reply>, Refusal> {
         let reply = match command.kind {
             Kind::Read(_) | Kind::Write(_) | Kind::Eval => self.in_time()?.one(&command, self.end).await?,
             Kind::Script => self.store().one(&command, self.end).await?,
@@ -149,11 +152,11 @@ impl Session {
             Kind::Multi => self.multi()?,
             Kind::Exec => self.exec(&command).await?,
             Kind::Discard => self.discard()?,
-            Kind::Subscribe(topic) => {
-                self.in_time()?;
-                return self.subscriptions.add(&self.server.stores[0].clerk, topic, &command.args).await;
+            Kind::Subscribe(topic) => return self.subscribe(topic, &command.args).await.map(|()| None),
+            Kind::Unsubscribe(topic) => {
+                self.unsubscribe(topic, command.args).await;
+                return Ok(None);
             }
-            Kind::Unsubscribe(topic) => return Ok(self.subscriptions.remove(topic, command.args)),
             Kind::Ping if self.only_listens() => {
                 self.quorum().await?;
                 Reply::Array(vec![Reply::text("pong"), Reply::Bulk(command.args.pop().unwrap_or_default())])
@@ -174,17 +177,21 @@ impl Session {
             Kind::Hello => self.hello(&command.args)?,
             Kind::Client => self.client(&command)?,
             Kind::Reset => {
+                self.catch_up().await;
+                if !self.is_open() {
+                    return Ok(None);
+                }
                 let fresh = Self::new(self.server.clone(), self.id, self.own.clone());
                 *self = Self { output: std::mem::take(&mut self.output), ..fresh };
                 Reply::Status("RESET")
             }
             Kind::Quit => {
                 self.reply(OK);
-                self.standing = Standing::Closed;
-                return Ok(Vec::new());
+                self.hang_up();
+                return Ok(None);
             }
         };
-        Ok(vec![reply])
+        Ok(Some(reply))
     }
 
     /// The database that `SELECT` names.
@@ -213,16 +220,6 @@ impl Session {
         server_info::info(command, &self.server.stores, has_quorum).await
     }
 
-    /// Pushes messages. If some were missed, closes the connection, as the protocol has no other way to report a gap.
-    pub(super) fn announce(&mut self, messages: Option<Vec<[Bytes; 2]>>) {
-        match messages {
-            Some(messages) => {
-                messages.iter().for_each(|message| self.reply_all(self.subscriptions.pushes(message)))
-            }
-            None => self.close(refusal("messages or keyspace events were missed: read the keys again")),
-        }
-    }
-
     fn reply_all(&mut self, replies: Vec<Reply>) {
         replies.into_iter().for_each(|reply| self.reply(reply));
     }
@@ -234,6 +231,11 @@ impl Session {
         if self.output.len() > if self.is_in() { OUTPUT_MAX } else { STRANGER_BYTES_MAX } {
             self.close(refusal("unknown outcome: too many replies wait to be read, send less at once"));
         }
+    }
+
+    /// Ends the connection behind the replies so far.
+    fn hang_up(&mut self) {
+        self.standing = Standing::Closed;
     }
 
     fn close(&mut self, why: Refusal) {

@@ -38,6 +38,8 @@ impl Session {
             }
             let next = parser.next(input, if self.is_in() { COMMAND_BYTES_MAX } else { STRANGER_BYTES_MAX });
             match next.map(|words| words.map(Command::of)) {
+                // A lone command needs no batch.
+                Ok(Some(command)) if gathered.is_empty() && input.is_empty() => self.run(command).await,
                 Ok(Some(Ok(command))) if self.may_gather(&command, gathered.len()) => gathered.push(command),
                 next => {
                     self.run_gathered(std::mem::take(&mut gathered)).await;
@@ -104,6 +106,7 @@ impl Session {
     pub(super) fn note_failure(&mut self, Refusal(why): &Refusal) {
         if self.is_nearly_over() && (why.contains("TRYAGAIN") || why.contains("unknown outcome")) {
             self.late_until = Some(Instant::now() + LATE_MAX);
+            self.server.health.doubt();
         }
     }
 

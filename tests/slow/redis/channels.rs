@@ -1,6 +1,8 @@
-//! `PUBLISH`.
+//! `PUBLISH` and subscriptions.
 
-use super::{PATIENT, connect, start, start_three};
+use support::eventually_blocking;
+
+use super::{Client, PATIENT, connect, start, start_three};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn messages_reach_the_subscribers_of_every_member_in_order() {
@@ -27,6 +29,75 @@ async fn messages_reach_the_subscribers_of_every_member_in_order() {
     assert!(by_pattern.reply().ends_with("__keyspace@0__:k $3 set"));
     near.check("UNSUBSCRIBE", "*3 $11 unsubscribe");
     client.check("PUBLISH news 5", ":0");
+}
+
+/// Subscribes to one channel between two messages, and ends that behind a third. The subscriber has another subscription, so its
+/// watch runs all along. Returns the payloads that it got, or `None` if it was disconnected.
+fn one_subscription(publisher: &mut Client, subscriber: &mut Client, round: usize) -> Option<Vec<String>> {
+    let (begin, end, name) = [
+        ("SUBSCRIBE", "UNSUBSCRIBE news", "news"),
+        ("PSUBSCRIBE", "PUNSUBSCRIBE", "n*"),
+        ("SUBSCRIBE", "RESET", "news"),
+        ("SUBSCRIBE", "UNSUBSCRIBE __keyspace@0__:news", "__keyspace@0__:news"),
+    ][round % 4];
+    let mut publish = |payload: &str, write: &str| match name.contains("keyspace") {
+        true => publisher.check(write, ":"),
+        false => publisher.check(&format!("PUBLISH news {payload}"), ":"),
+    };
+    let is_open = |reply: &String| !reply.is_empty() && !reply.contains("were missed");
+    Some(subscriber.ask("SUBSCRIBE other __keyspace@0__:other")).filter(is_open)?;
+    Some(subscriber.reply()).filter(is_open)?;
+    publish("set", "INCR news");
+    let confirmation = Some(subscriber.ask(&format!("{begin} {name}"))).filter(is_open)?;
+    assert!(confirmation.contains("subscribe"), "{confirmation}");
+    publish("del", "DEL news");
+    let (mut payloads, mut push) = (Vec::new(), subscriber.ask(end));
+    while Some(&push).filter(|push| is_open(push))?.contains("message") {
+        payloads.extend(push.rsplit(' ').next().map(String::from));
+        push = subscriber.reply();
+    }
+    Some(payloads)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_subscriber_gets_exactly_what_was_published_while_it_was_subscribed() {
+    let (mut cluster, ports) = start_three(&PATIENT).await;
+    let check = |ports: &[&String], subscribers: &mut [Client], may_disconnect: bool| {
+        for (at, subscriber) in subscribers.iter_mut().enumerate() {
+            let mut publisher = connect(ports[(at + 1) % ports.len()]);
+            for round in 0..20 {
+                match one_subscription(&mut publisher, subscriber, round) {
+                    Some(payloads) => assert_eq!(payloads, ["del"], "round {round}"),
+                    None if may_disconnect && round == 0 => *subscriber = connect(ports[at]),
+                    None => panic!("disconnected in round {round}"),
+                }
+            }
+        }
+    };
+    let (mut ports, mut subscribers) =
+        (Vec::from_iter(&ports), Vec::from_iter(ports.iter().map(|port| connect(port))));
+    check(&ports, &mut subscribers, false);
+
+    let leader = cluster.leader().await;
+    cluster.kill(leader);
+    ports.remove(leader as usize - 1);
+    subscribers.remove(leader as usize - 1);
+    check(&ports, &mut subscribers, true);
+}
+
+/// Nothing but the subscriber is connected, and it sends nothing.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_quorum_disconnects_its_subscribers() {
+    let (mut cluster, ports) = start_three(&[]).await;
+    let subscriber = eventually_blocking("a subscription", || {
+        let mut subscriber = connect(&ports[0]);
+        subscriber.ask("SUBSCRIBE news").contains("subscribe").then_some(subscriber)
+    });
+    [2, 3].into_iter().for_each(|id| cluster.kill(id));
+    assert_eq!(subscriber.rest(), "");
+
+    let mut late = connect(&ports[0]);
+    assert_eq!(late.ask("SUBSCRIBE news") + &late.rest(), "");
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Nodes with a Redis listener, and a bare client. The suite `timed` shares this.
 
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::TcpStream;
 
 use support::{Alone, Cluster, DEADLINE, TIMEOUT, eventually_blocking};
@@ -100,6 +100,16 @@ impl<S: Read + Write> Client<S> {
             _ => {}
         }
         words.join(" ")
+    }
+
+    /// What arrives until the server closes the connection, which it must.
+    #[track_caller]
+    pub(crate) fn rest(mut self) -> String {
+        let mut rest = String::new();
+        match self.0.read_to_string(&mut rest) {
+            Err(error) if error.kind() != ErrorKind::ConnectionReset => panic!("still open: {error}"),
+            Ok(_) | Err(_) => rest,
+        }
     }
 
     #[track_caller]

@@ -11,7 +11,7 @@ use std::io::{Read, Write};
 
 use self::client::{Client, PATIENT, SPEAKS, connect, start, start_three};
 use super::process::after;
-use support::{Ended, Running, TIMEOUT, raftmap};
+use support::{Ended, Running, TIMEOUT, eventually_blocking, raftmap};
 
 #[test]
 fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
@@ -60,19 +60,36 @@ async fn every_node_serves_one_map_and_answers_without_a_majority() {
     let (mut cluster, ports) = start_three(&[]).await;
     client::all_count(&cluster, &ports, "MULTI\nINCR n\nEXPIRE n 9000\nEXEC", "*2 :", 10);
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
-    let mut client = connect(&ports[0]);
-    client.check("GET n", "-TRYAGAIN not done");
+    // The member soon closes each connection.
+    let ask = |lines: &str| {
+        eventually_blocking(lines, || {
+            let replies = connect(&ports[0]).ask(&format!("{lines}\nECHO end"));
+            replies.strip_suffix(" $3 end").map(String::from)
+        })
+    };
+    assert!(ask("GET n").starts_with("-TRYAGAIN not done"));
 
     // Only the first command waits, unless the others take long to arrive.
-    let replies = client.ask("GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(5).trim_end());
+    let replies = ask("GET n\nDBSIZE\nMULTI\nINCR n\nEXEC\nECHO x\n".repeat(5).trim_end());
     let counts = ["-TRYAGAIN", "+QUEUED", "$1 x"].map(|words| replies.matches(words).count());
     assert!(counts == [15, 5, 5] && replies.contains("an earlier command"), "{replies}");
 
-    let replies = client.ask("PING\nROLE\nSENTINEL MASTER raftmap");
+    let replies = ask("PING\nROLE\nSENTINEL MASTER raftmap");
     assert_eq!(replies.matches("-TRYAGAIN").count(), 3, "{replies}");
-    assert!(client.ask("INFO").contains("role:slave\\r\\nmaster_link_status:down"));
-    client.check("SENTINEL GET-MASTER-ADDR-BY-NAME raftmap", "*-1");
-    assert!(client.ask("SENTINEL MASTERS").contains("s_down"));
+    assert!(ask("INFO").contains("role:slave\\r\\nmaster_link_status:down"));
+    assert_eq!(ask("SENTINEL GET-MASTER-ADDR-BY-NAME raftmap"), "*-1");
+    assert!(ask("SENTINEL MASTERS").contains("s_down"));
+}
+
+/// A Sentinel client looks for another master only then.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_without_a_quorum_closes_its_connections() {
+    let (mut cluster, ports) = start_three(&[]).await;
+    let [mut idle, mut busy] = [(); 2].map(|()| connect(&ports[0]));
+    idle.check("ECHO x", "$1 x");
+    [2, 3].into_iter().for_each(|id| cluster.kill(id));
+    busy.check("GET n", "-TRYAGAIN");
+    assert_eq!([idle.rest(), busy.rest()], ["", ""]);
 }
 
 #[test]
