@@ -4,7 +4,10 @@
 
   python     the uses in uses.py
   node       the uses in uses.cjs
-  failover   redis-py, ioredis and node-redis count through Sentinel while their member is killed, twice
+  failover   redis-py, ioredis and node-redis count through Sentinel while their member is killed, twice,
+             and then cut off
+  hot-key    48 clients of django-redis, Flask-Limiter and MULTI INCR EXPIRE count on one key, exactly and
+             without an error; also with a round trip of 20 ms between the members
 
 The libraries are installed with pip and npm, below the build directory. What cannot be installed is skipped,
 and named.
@@ -24,6 +27,8 @@ import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from relay import Relay
+
 HERE = Path(__file__).resolve().parent
 TOOLS = Path(os.environ.get("CARGO_TARGET_DIR", HERE.parents[1] / "target")).resolve() / "tools" / "libraries"
 ENVIRONMENT = {name: value for name, value in os.environ.items() if not name.startswith("RAFTMAP_")}
@@ -38,6 +43,9 @@ PACKAGES = {
     "redis@6.4.0 redis-semaphore@5.8.0 redlock@4.2.0",
 }
 SENTINEL_CLIENTS = {"redis_py": "python", "ioredis": "node", "node_redis": "node"}
+HOT_KEY_USES = ["django_redis", "flask_limiter", "multi"]
+PARTS = [*USES, "failover", "hot-key"]
+FAR_ROUND_TRIP_SECONDS = 0.020
 
 
 def install(language: str) -> bool:
@@ -84,12 +92,14 @@ def free_ports() -> Iterator[int]:
 
 
 class Cluster:
-    """Three members with two databases. Each is known by its Redis port."""
+    """Three members with two databases. Each is known by its Redis port. They meet through a relay."""
 
     def __init__(self, binary: Path, stack: contextlib.ExitStack) -> None:
         self.binary, self.stack, free = binary, stack, free_ports()
         self.directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftmap-")))
-        self.members = {next(free): (id, f"127.0.0.1:{next(free)}") for id in (1, 2, 3)}
+        self.members = {next(free): (id, next(free)) for id in (1, 2, 3)}
+        self.relay = Relay(port for _, port in self.members.values())
+        stack.callback(self.relay.close)
         self.running: dict[int, subprocess.Popen[bytes]] = {}
         self.start(*self.members)
 
@@ -102,13 +112,14 @@ class Cluster:
         return process
 
     def start(self, *ports: int) -> None:
-        peers = ",".join(f"{id}={address}" for id, address in self.members.values())
+        peers = ",".join(f"{id}=127.0.0.1:{self.relay.public[own]}" for id, own in self.members.values())
         for port in ports:
-            id, address = self.members[port]
+            id, own = self.members[port]
             node = [
                 f"--id={id}",
                 f"--dir={self.directory / str(id)}",
-                f"--listen={address}",
+                f"--listen=127.0.0.1:{own}",
+                f"--advertise=127.0.0.1:{self.relay.public[own]}",
                 f"--peers={peers}",
             ]
             redis = [f"--redis=127.0.0.1:{port}", "--redis-prefix=0/,1/"]
@@ -118,6 +129,13 @@ class Cluster:
     def kill(self, port: int) -> None:
         self.running[port].kill()
         self.running[port].wait()
+
+    def cut_off(self, port: int) -> None:
+        self.relay.cut_off(self.running[port].pid)
+
+    def reconnect(self, port: int) -> None:
+        self.relay.cut_off(None)
+        wait("the member answers again", lambda: ask(port, "DEL none") == ":0")
 
 
 def use(cluster: Cluster, language: str, name: str) -> str:
@@ -135,6 +153,15 @@ def use(cluster: Cluster, language: str, name: str) -> str:
     return done.stdout.strip()
 
 
+def hot_key(cluster: Cluster, language: str, name: str) -> str:
+    return use(cluster, language, f"contend_with_{name}")
+
+
+def far_hot_key(cluster: Cluster, language: str, name: str) -> str:
+    cluster.relay.delay = FAR_ROUND_TRIP_SECONDS / 2
+    return hot_key(cluster, language, name)
+
+
 def fail_over(cluster: Cluster, language: str, name: str) -> str:
     """The client prints `counted PORT VALUE` after each increment, with the port of its member."""
     ports = [str(port) for port in cluster.members]
@@ -144,17 +171,21 @@ def fail_over(cluster: Cluster, language: str, name: str) -> str:
         lines = (cluster.directory / f"{name}.log").read_text().split("\n")[:-1]
         return [(int(line.split()[1]), int(line.split()[2])) for line in lines if line.startswith("counted ")]
 
-    def lose_member() -> float:
+    def lose_member(lose: Callable[[int], None], bring_back: Callable[[int], None]) -> float:
         enough = len(counted()) + 20
         wait("the client counts", lambda: len(counted()) >= enough)
         (port, _), begun = counted()[-1], time.monotonic()
-        cluster.kill(port)
+        lose(port)
         wait("the client counts at another member", lambda: counted()[-1][0] != port)
         pause = time.monotonic() - begun
-        cluster.start(port)
+        bring_back(port)
         return pause
 
-    pauses = [lose_member(), lose_member()]
+    pauses = [
+        lose_member(cluster.kill, cluster.start),
+        lose_member(cluster.kill, cluster.start),
+        lose_member(cluster.cut_off, cluster.reconnect),
+    ]
     values = [value for _, value in counted()]
     if values != sorted(set(values)) or int(ask(int(ports[0]), "GET counter")) < values[-1]:
         raise AssertionError(f"an acknowledged increment was lost: {values}")
@@ -164,16 +195,17 @@ def fail_over(cluster: Cluster, language: str, name: str) -> str:
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
     parser.add_argument("binary", metavar="BINARY", type=Path)
-    parser.add_argument("parts", metavar="PART", nargs="*", default=[*USES, "failover"])
+    parser.add_argument("parts", metavar="PART", nargs="*", default=PARTS)
     arguments = parser.parse_args()
-    if unknown := set(arguments.parts) - {*USES, "failover"}:
+    if unknown := set(arguments.parts) - set(PARTS):
         parser.error(f"there is no part {unknown.pop()}")
     # Unwinding stops the child processes.
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(128 + signal.SIGTERM))
 
     trials: list[tuple[Callable[[Cluster, str, str], str], str, str]] = []
     for language, program in USES.items():
-        if not {language, "failover"} & set(arguments.parts):
+        has_hot_key = language == "python" and "hot-key" in arguments.parts
+        if not has_hot_key and not {language, "failover"} & set(arguments.parts):
             continue
         if not install(language):
             print(f"SKIPPED: the Redis libraries of {language}: they could not be installed", flush=True)
@@ -183,6 +215,8 @@ def main() -> int:
             trials += [(use, language, name) for name in names]
         if "failover" in arguments.parts:
             trials += [(fail_over, own, name) for name, own in SENTINEL_CLIENTS.items() if own == language]
+        if has_hot_key:
+            trials += [(trial, language, name) for trial in (hot_key, far_hot_key) for name in HOT_KEY_USES]
 
     has_failed = False
     for trial, language, name in trials:

@@ -40,6 +40,15 @@ const uses = {
     await there.lock("report", 60000);
   },
 
+  // All members are one store: the first client takes the key, and the others find it taken.
+  async redlock_needs_one_client_for_the_cluster() {
+    const Redlock = require("redlock");
+    const oneEach = new Redlock(members.map((member) => new IoRedis(member)), { retryCount: 0 });
+    await assert.rejects(oneEach.lock("report", 60000));
+    const bySentinel = new Redlock([new IoRedis({ sentinels: members, name: "raftmap" })], { retryCount: 0 });
+    await (await bySentinel.lock("other", 60000)).unlock();
+  },
+
   async redis_semaphore_locks() {
     const { Mutex } = require("redis-semaphore");
     const [here, there] = members.map((member) => new Mutex(new IoRedis(member), "report", { acquireAttemptsLimit: 1 }));

@@ -1,12 +1,16 @@
 """uses.py NAME PORT…: one use of a Python library against these members. Without arguments, lists the uses."""
 
+import contextlib
 import sys
+import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
 
 import redis
 
 PORTS = [int(port) for port in sys.argv[2:]]
+CLIENTS, CALLS_EACH = 48, 10
+CALLS = CLIENTS * CALLS_EACH
 
 
 def url(member=0, database=0):
@@ -73,6 +77,74 @@ def celery_delivers_results():
         finished = threads.submit(finish)
         assert caller.AsyncResult("task").get(timeout=20) == 42
         finished.result()
+
+
+def contend(call, stored):
+    """All clients make `call(member)` at once, again and again. Returns the results in ascending order."""
+    errors, results, begin = [], [], threading.Barrier(CLIENTS)
+    read_response = redis.Connection.read_response
+
+    def recording(*args, **options):
+        """Libraries hide errors: django-redis falls back to GET and SET. Only NOSCRIPT is routine."""
+        try:
+            return read_response(*args, **options)
+        except redis.RedisError as error:
+            if not isinstance(error, redis.exceptions.NoScriptError) and "unknown subcommand" not in str(
+                error
+            ):
+                errors.append(error)
+            raise
+
+    def client(number):
+        begin.wait()
+        for _ in range(CALLS_EACH):
+            with contextlib.suppress(redis.ResponseError):
+                results.append(call(number % len(PORTS)))
+
+    redis.Connection.read_response = recording
+    begun = time.monotonic()
+    with ThreadPoolExecutor(CLIENTS) as threads:
+        list(threads.map(client, range(CLIENTS)))
+    seconds, count = time.monotonic() - begun, int(stored())
+    figures = f"{count} of {CALLS} counted in {seconds:.1f} s, {len(results)} returned, {len(errors)} errors"
+    assert (count, len(results), errors) == (CALLS, CALLS, []), f"{figures}: {errors[:1]}"
+    print(figures)
+    return sorted(results)
+
+
+def contend_with_django_redis():
+    from django_redis.cache import RedisCache
+
+    django_cache("django_redis.cache.RedisCache", url()).set("visits", 0, timeout=None)
+    caches = [RedisCache(url(member), {}) for member in range(len(PORTS))]
+    sums = contend(lambda member: caches[member].incr("visits"), lambda: caches[0].get("visits"))
+    assert sums == list(range(1, CALLS + 1))
+
+
+def contend_with_flask_limiter():
+    from flask import Flask
+    from flask_limiter import Limiter
+
+    apps, limiters, allowed = [], [], CALLS // 2
+    for member in range(len(PORTS)):
+        apps.append(Flask(__name__))
+        apps[-1].testing = True
+        limiters.append(Limiter(lambda: "visitor", app=apps[-1], storage_uri=url(member)))
+        apps[-1].get("/")(limiters[-1].limit(f"{allowed} per day")(lambda: "welcome"))
+    direct = redis.from_url(url())
+    codes = contend(
+        lambda member: apps[member].test_client().get("/").status_code, lambda: direct.get(*direct.keys())
+    )
+    assert codes == [200] * allowed + [429] * (CALLS - allowed)
+
+
+def contend_with_multi():
+    clients = [redis.from_url(url(member)) for member in range(len(PORTS))]
+    replies = contend(
+        lambda member: clients[member].pipeline().incr("hits").expire("hits", 600).execute(),
+        lambda: clients[0].get("hits"),
+    )
+    assert replies == [[count, True] for count in range(1, CALLS + 1)]
 
 
 def count_with_redis_py():
