@@ -38,6 +38,7 @@ mod supervise;
 mod timer;
 mod tls;
 mod trust;
+mod window;
 
 pub use client::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
 pub use identity::{

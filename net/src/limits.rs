@@ -33,7 +33,8 @@ pub struct Limits {
     pub reply_queue: usize,
     /// Request bytes of one connection that are delivered and not yet released; above it reading pauses (backpressure).
     pub request_credit: usize,
-    /// Request bytes of all connections that are delivered and not yet released; above it reading pauses.
+    /// Request bytes of all connections that are delivered and not yet released; above it reading pauses. Up to half of it
+    /// pays for receive windows beyond 64 KiB, for clients on long links.
     pub all_requests_credit: usize,
     /// Read timeout within a client request. A partly received request must make progress within this time, and complete within
     /// this time plus its length divided by `request_pace`; otherwise its connection is closed.

@@ -1,24 +1,26 @@
 //! The node side of client connections: one stream each, multiplexing many requests and replies.
 
 use std::sync::Arc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use quinn::{Connection, SendStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::client::SendError;
-use crate::frame::{Frame, HELLO, REPLY, REQUEST};
+use crate::frame::{Frame, HEADER_LEN, HELLO, REPLY, REQUEST};
 use crate::identity::Certified;
 use crate::peers::Shared;
 use crate::queue::{Bounds, Rejected, SendQueue};
 use crate::stats::Counters;
 use crate::stream::{self, CloseCode, Credit, FrameReader, Pace, StreamError, write_frame, write_queue};
 use crate::tls;
+use crate::window::Window;
 
 /// Size limit in bytes of a client's hello and of the response to it.
 pub(crate) const HELLO_MAX: usize = 16 * 1024;
 
-/// Requests up to this size do not count against `large_requests`: the connection's receive window bounds them.
+/// Requests up to this size do not count against `large_requests`: a connection has only one partial request.
 const SMALL_REQUEST: usize = 64 * 1024;
 
 /// The callback that a node implements to accept clients.
@@ -195,10 +197,17 @@ async fn read(
     let limits = &shared.limits;
     let pace =
         Pace { patience: limits.request_patience, bytes_a_second: limits.request_pace, small: SMALL_REQUEST };
+    let mut window =
+        Window::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
     loop {
-        let widen = |length| tls::widen_for_request(connection, length);
+        let widen = |length| tls::widen_for_request(connection, window.size(), window.grant_for(length));
         match frames.next_at(pace, &shared.large_requests, widen).await {
             Ok(Frame { payload, .. }) => {
+                if let Some(size) =
+                    window.read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
+                {
+                    tls::set_window(connection, size);
+                }
                 let credit = Credit::take(&room, Some(&shared.requests_credit), payload.len()).await;
                 session.request(payload, credit);
             }

@@ -145,7 +145,7 @@ impl FrameReader {
                 }
                 Some(length) if length <= pace.small => return self.rest(length, pace).await,
                 Some(length) => {
-                    // Until credit is available, the default receive window bounds the incoming bytes.
+                    // Until credit is available, the connection's receive window bounds the incoming bytes.
                     let _room = Credit::take(large, None, length).await;
                     widen(length);
                     return self.rest(length, pace).await;
@@ -231,5 +231,11 @@ impl Credit {
             None => None,
         };
         Credit { _room: Some((own, shared)) }
+    }
+
+    /// Acquires credit for `bytes` from both `own` and `shared`, if that needs no waiting.
+    pub(crate) fn try_take(own: &Arc<Semaphore>, shared: &Arc<Semaphore>, bytes: usize) -> Option<Self> {
+        let take = |from: &Arc<Semaphore>| from.clone().try_acquire_many_owned(bytes.try_into().ok()?).ok();
+        Some(Credit { _room: Some((take(own)?, Some(take(shared)?))) })
     }
 }

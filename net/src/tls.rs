@@ -422,8 +422,9 @@ const MTU_REMOTE: u16 = 1452;
 pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 /// The send window of every connection, and the receive window of the side that dials, until it is known to be a peer's.
 const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
-/// A node's receive window until a connection is known to be a peer's. The reader may buffer as much again of a partial request.
-const STRANGER_RECEIVE_WINDOW: u32 = 64 * 1024;
+/// A node's receive window until a connection is known to be a peer's, or a client's that needs more. The reader may buffer 64 KiB
+/// of a partial request besides.
+pub(crate) const STRANGER_RECEIVE_WINDOW: u32 = 64 * 1024;
 /// Streams of each kind that a peer may open.
 const PEER_STREAMS: u32 = 4;
 const PEER_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
@@ -437,12 +438,16 @@ pub(crate) fn widen_for_peer(connection: &quinn::Connection) {
     connection.set_max_concurrent_uni_streams(VarInt::from_u32(PEER_STREAMS));
 }
 
+/// Sets the receive window of a client's connection.
+pub(crate) fn set_window(connection: &quinn::Connection, size: usize) {
+    connection.set_receive_window(VarInt::from_u32(u32::try_from(size).unwrap_or(u32::MAX)));
+}
+
 /// Lets a request of this length come as fast as it can, and no more than that: a smaller window takes back nothing that was
 /// granted, but grants nothing new until as much was read.
-pub(crate) fn widen_for_request(connection: &quinn::Connection, length: usize) {
-    let length = u32::try_from(length).unwrap_or(u32::MAX);
-    connection.set_receive_window(VarInt::from_u32(STRANGER_RECEIVE_WINDOW.saturating_add(length)));
-    connection.set_receive_window(VarInt::from_u32(STRANGER_RECEIVE_WINDOW));
+pub(crate) fn widen_for_request(connection: &quinn::Connection, window: usize, length: usize) {
+    set_window(connection, window.saturating_add(length));
+    set_window(connection, window);
 }
 
 fn transport(limits: &Limits, keep_alive: Option<Duration>, local: bool) -> TransportConfig {

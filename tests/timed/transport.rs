@@ -248,6 +248,28 @@ fn a_large_request_crosses_a_long_road_in_time() {
     assert!(answer.ends_with(&frame(REPLY, b"client/eve")), "{answer:?}");
 }
 
+/// At 64 KiB a round trip, each direction would take more than twelve seconds.
+#[test]
+fn many_small_requests_and_their_replies_cross_a_long_road_in_time() {
+    let world = World::new(|_| {});
+    let requests = frame(REQUEST, &[b'x'; 4_096]).repeat(1_024);
+    let asked = [frame(HELLO, b"hi"), requests].concat();
+    let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
+    takes((0, 7_000), || {
+        world.run(async {
+            let road = Relay::bind(any_port(), world.server.addr, 1).await.unwrap();
+            let connection = bare::knock(&world.endpoint, config, road.address()).await.unwrap();
+            let long = Weather { delay: Duration::from_millis(100), ..Weather::default() };
+            road.set_there(long);
+            road.set_back(long);
+            let (mut send, mut recv) = connection.open_bi().await.unwrap();
+            let mut echoed = vec![0; asked.len()];
+            let (sent, read) = tokio::join!(send.write_all(&asked), recv.read_exact(&mut echoed));
+            assert_eq!((sent, read), (Ok(()), Ok(())));
+        });
+    });
+}
+
 #[tokio::test]
 async fn the_relay_delays_a_datagram_by_no_less_than_it_is_told() {
     let (socket, delay) = (tokio::net::UdpSocket::bind(any_port()).await.unwrap(), Duration::from_millis(50));

@@ -247,6 +247,8 @@ async fn taken(send: &mut SendStream, bytes: &[u8], least: usize) -> usize {
 fn a_large_request_leaves_no_window_behind() {
     let world = World::new(|plan| {
         plan.limits.large_requests = plan.limits.request_frame + frame(REQUEST, b"").len();
+        // No credit is left for a lasting window.
+        plan.limits.request_credit = plan.limits.all_requests_credit - frame(REQUEST, b"").len();
     });
     let large = frame(REQUEST, &[b"hold".as_slice(), &vec![b'x'; 1_500_000]].concat());
     let (hello, question) = (frame(HELLO, b"hi"), frame(REQUEST, b"who am i"));

@@ -181,6 +181,7 @@ pub(crate) struct Shared {
     pub(crate) client_slots: Arc<Semaphore>,
     pub(crate) requests_credit: Arc<Semaphore>,
     pub(crate) large_requests: Arc<Semaphore>,
+    pub(crate) windows_share: Arc<Semaphore>,
     pub(crate) counters: Counters,
     pub(crate) tasks: Tasks,
 }
@@ -255,6 +256,7 @@ impl Peers {
             client_slots: Arc::new(Semaphore::new(limits.clients)),
             requests_credit: Arc::new(Semaphore::new(limits.all_requests_credit)),
             large_requests: Arc::new(Semaphore::new(limits.large_requests)),
+            windows_share: Arc::new(Semaphore::new(crate::window::share(&limits))),
             counters: Counters::default(),
             tasks,
             limits,

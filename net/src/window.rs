@@ -1,0 +1,183 @@
+//! The receive window of a client's connection, which grows while it limits the client.
+//!
+//! A window lets so many bytes arrive in each round trip, and the node must be able to hold them all. So each byte beyond the
+//! narrow window is paid for with credit that all connections share. Without credit a window stays as it is, and nobody waits.
+//! QUIC cannot take back what it has granted: a window that narrows returns its credit once that much has been read.
+
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::sync::Semaphore;
+
+use crate::limits::Limits;
+use crate::stream::Credit;
+use crate::tls::{STRANGER_RECEIVE_WINDOW, STREAM_WINDOW};
+
+const NARROW: usize = STRANGER_RECEIVE_WINDOW as usize;
+const WIDEST: usize = STREAM_WINDOW as usize;
+const GROWTH: usize = 4;
+/// On a shorter round trip the narrow window carries more than a node can write.
+const LONG_RTT: Duration = Duration::from_millis(1);
+/// How long a client must send little before its window narrows.
+const CALM: Duration = Duration::from_secs(1);
+
+/// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
+pub(crate) fn share(limits: &Limits) -> usize {
+    (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
+}
+
+/// One connection's window. Dropping it returns its credit.
+#[derive(Debug)]
+pub(crate) struct Window {
+    /// In bytes, from [`NARROW`] to [`WIDEST`].
+    size: usize,
+    /// Bytes that the client may still send beyond `size`, since the window has narrowed.
+    excess: usize,
+    /// Covers all of `size + excess` above [`NARROW`].
+    credit: Vec<Credit>,
+    /// The start of the current measurement, and the bytes read in it.
+    since: Instant,
+    read: usize,
+    share: Arc<Semaphore>,
+    requests_credit: Arc<Semaphore>,
+}
+
+impl Window {
+    /// A narrow window, which grows on credit from both semaphores.
+    pub(crate) fn new(now: Instant, share: Arc<Semaphore>, requests_credit: Arc<Semaphore>) -> Self {
+        Self { size: NARROW, excess: 0, credit: Vec::new(), since: now, read: 0, share, requests_credit }
+    }
+
+    pub(crate) fn size(&self) -> usize {
+        self.size
+    }
+
+    /// How many bytes to grant once, for a large request of this length. It uses up the excess first.
+    pub(crate) fn grant_for(&self, length: usize) -> usize {
+        length.saturating_sub(self.excess)
+    }
+
+    /// Records that a frame was read. Returns the new size, if it changes. `clock` gives the time and the round trip, and is not
+    /// called for most frames.
+    pub(crate) fn read(
+        &mut self,
+        bytes: usize,
+        clock: impl FnOnce() -> (Instant, Duration),
+    ) -> Option<usize> {
+        if self.excess > 0 {
+            self.excess = self.excess.saturating_sub(bytes);
+            if self.excess == 0 {
+                self.credit.clear();
+            }
+        }
+        self.read += bytes;
+        if self.read < NARROW / 2 {
+            return None;
+        }
+        let (now, rtt) = clock();
+        let elapsed = now.saturating_duration_since(self.since);
+        let is_calm = elapsed >= CALM;
+        if self.read < self.size / 2 && !is_calm {
+            return None;
+        }
+        let per_round_trip = self.read as u128 * rtt.as_micros() / elapsed.as_micros().max(1);
+        (self.since, self.read) = (now, 0);
+        if rtt >= LONG_RTT && per_round_trip >= self.size as u128 / 4 {
+            self.widen()
+        } else if is_calm && per_round_trip < NARROW as u128 / 8 {
+            self.narrow()
+        } else {
+            None
+        }
+    }
+
+    fn widen(&mut self) -> Option<usize> {
+        let wider =
+            Some((self.size * GROWTH).min(WIDEST)).filter(|wider| *wider > self.size && self.excess == 0)?;
+        self.credit.push(Credit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
+        self.size = wider;
+        Some(wider)
+    }
+
+    fn narrow(&mut self) -> Option<usize> {
+        (self.size > NARROW).then(|| {
+            (self.excess, self.size) = (self.size - NARROW, NARROW);
+            NARROW
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RTT: Duration = Duration::from_millis(10);
+    const FRAME: usize = 4_096;
+
+    struct Link {
+        window: Window,
+        now: Instant,
+    }
+
+    impl Link {
+        fn new(share: &Arc<Semaphore>, all: &Arc<Semaphore>) -> Self {
+            let now = Instant::now();
+            Self { window: Window::new(now, share.clone(), all.clone()), now }
+        }
+
+        /// Round trips in each of which the client sends `bytes`, or what its window allows. Returns the size after them.
+        fn carry(&mut self, round_trips: usize, rtt: Duration, bytes: usize) -> usize {
+            for _ in 0..round_trips {
+                self.now += rtt;
+                for _ in 0..bytes.min(self.window.size()) / FRAME {
+                    self.window.read(FRAME, || (self.now, rtt));
+                }
+            }
+            self.window.size()
+        }
+    }
+
+    fn credit(bytes: usize) -> Arc<Semaphore> {
+        Arc::new(Semaphore::new(bytes))
+    }
+
+    #[test]
+    fn only_a_window_that_limits_its_client_on_a_long_link_grows() {
+        let size = |rtt, bytes| Link::new(&credit(WIDEST), &credit(WIDEST)).carry(4, rtt, bytes);
+        assert_eq!(size(RTT, usize::MAX), WIDEST);
+        assert_eq!(size(50 * RTT, usize::MAX), WIDEST);
+        assert_eq!(size(RTT, 2 * FRAME), NARROW);
+        assert_eq!(size(RTT / 20, usize::MAX), NARROW);
+    }
+
+    #[test]
+    fn all_windows_together_stay_within_their_share() {
+        let (share, all) = (credit(2 * WIDEST), credit(4 * WIDEST));
+        let mut links: Vec<_> = (0..4).map(|_| Link::new(&share, &all)).collect();
+        let sizes: Vec<_> = links.iter_mut().map(|link| link.carry(9, RTT, usize::MAX)).collect();
+        assert_eq!(sizes, [WIDEST, WIDEST, NARROW, NARROW]);
+        assert_eq!(all.available_permits(), 4 * WIDEST - 2 * (WIDEST - NARROW));
+        links.remove(0);
+        assert_eq!(links[2].carry(9, RTT, usize::MAX), WIDEST, "a closed connection returns its credit");
+    }
+
+    #[test]
+    fn a_window_that_narrows_keeps_its_credit_until_the_excess_is_read() {
+        let (share, all) = (credit(WIDEST), credit(WIDEST));
+        let mut link = Link::new(&share, &all);
+        link.carry(9, RTT, usize::MAX);
+        while link.carry(1, RTT, FRAME) > NARROW {}
+        assert_eq!(link.window.grant_for(WIDEST), NARROW);
+        link.carry((WIDEST - NARROW) / FRAME - 1, RTT, FRAME);
+        assert_eq!(share.available_permits(), NARROW);
+        link.carry(1, RTT, FRAME);
+        assert_eq!([share.available_permits(), all.available_permits()], [WIDEST; 2]);
+        assert_eq!(link.carry(9, RTT, usize::MAX), WIDEST);
+    }
+
+    #[test]
+    fn windows_leave_credit_for_requests() {
+        assert_eq!(share(&Limits::default()), 32 << 20);
+        assert_eq!(share(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }), 1 << 20);
+    }
+}
