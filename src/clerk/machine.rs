@@ -9,6 +9,8 @@
 //! |------------|----------------------------------------------------------------------|
 //! | `calls`    | the calls in flight, each in one state, and their timers               |
 //! | `links`    | connection events, and which server a call is sent to                  |
+//! | `search`   | finds the successor of a silent leader                                 |
+//! | `pace`     | the pauses that follow from the cluster's timing                       |
 //! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
 //! | `batches`  | sends concurrent writes as one request                                 |
 //! | `reads`    | how fresh a read must be, and which servers may serve it               |
@@ -31,16 +33,19 @@ pub mod id_map;
 mod lent;
 mod links;
 mod members;
+mod pace;
 mod private;
 mod read_only;
 mod read_snapshots;
 mod reads;
+mod search;
 pub mod sequences;
 pub mod servers;
 mod sessions;
 mod voids;
 mod writes;
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -152,6 +157,8 @@ pub struct Machine {
     batches: Batches,
     lessons: Lessons,
     holders: Holders,
+    /// The unanswered probes of a search for the leader: at most one request for each server.
+    probes: BTreeMap<ServerId, u64>,
     requests: IdMap<u64, CallId>,
     /// The highest log index known to this client, from its own responses or through `saw`.
     seen: Index,
@@ -198,6 +205,7 @@ impl Machine {
             batches: Batches::default(),
             lessons: Lessons::default(),
             holders: Holders::default(),
+            probes: BTreeMap::new(),
             requests: IdMap::default(),
             seen: Index(0),
             told: Index(0),
@@ -232,6 +240,7 @@ impl Machine {
         [call, link, self.batches.due_at(), self.opening_due_at(), self.lessons.due_at()]
             .into_iter()
             .flatten()
+            .chain(self.servers.search_due_at())
             .min()
             .filter(|at| *at != NEVER)
     }
@@ -387,6 +396,7 @@ impl Machine {
             self.timer(id);
         }
         self.check_opening();
+        self.search_if_due();
         self.learn_if_due();
         self.pump();
     }

@@ -40,6 +40,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
@@ -59,7 +60,7 @@ pub use self::lease::lock::Lock;
 pub use self::lease::register::Registration;
 pub use self::load::{LoadCause, LoadError, Row};
 pub use self::machine::Reads;
-use self::machine::{CallId, Ending, Machine, NEVER, ServerAddress};
+use self::machine::{CallId, Ending, Machine, NEVER, ServerAddress, ServerId};
 pub use self::members::MemberError;
 pub use self::pairs::Pairs;
 pub use self::pending::Pending;
@@ -71,7 +72,7 @@ pub use self::watch::stream::Watch;
 pub use self::write_set::PushedKey;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
-use crate::wire::client::{Answer, Refusal};
+use crate::wire::client::{Answer, Refusal, ServerTiming};
 
 /// How long a call may take, unless [`Clerk::with_deadline`] sets another deadline. The calls of a private map have none.
 pub const DEFAULT_DEADLINE: Duration = Duration::from_secs(5);
@@ -178,6 +179,11 @@ impl Clerk {
     /// Attaches the in-process node as the client's first server.
     pub(crate) fn attach(&self, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
         self.shared.attach(local);
+    }
+
+    /// Tells the client which node the in-process one is, and its timing: that node sends no welcome.
+    pub(crate) fn greet_own_node(&self, node: NodeId, timing: ServerTiming) {
+        self.shared.act(|state, _| state.machine.greeted(ServerId(0), node, Some(timing)));
     }
 
     /// A handle to the same client, with another deadline for its calls. With `Duration::MAX` they have none, which is the

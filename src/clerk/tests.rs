@@ -7,6 +7,7 @@ mod members;
 mod private;
 mod read_snapshots;
 mod reads;
+mod search;
 mod servers;
 mod sessions;
 mod voids;

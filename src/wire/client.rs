@@ -15,7 +15,7 @@ use super::addresses::Addresses;
 use super::cluster::{ClusterInfo, Init};
 use super::members::{Members, NodeInfo};
 use super::quota::{Quota, QuotaSource};
-pub use super::welcome::{ClientHello, NodeCluster, ServerHello, Welcome};
+pub use super::welcome::{ClientHello, NodeCluster, ServerHello, ServerTiming, Welcome};
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Aborted;
 use crate::kv::{

@@ -351,15 +351,16 @@ fn cluster_info_and_init() {
 #[test]
 fn hellos_of_clients_and_their_answers() {
     let id = NodeCluster::Id(ClusterUuid::from_bytes([0xab; 16]));
-    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, is_since_0_4: false };
-    let newest = |cluster| Welcome { is_since_0_4: true, ..welcome(3, cluster) };
+    let welcome = |era, cluster| Welcome { node: NodeId(7), era, cluster, timing: None };
+    let timing = Some(super::client::ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
+    let newest = |cluster| Welcome { timing, ..welcome(3, cluster) };
     let up_to = |protocol_max| ClientHello { protocol_min: 1, protocol_max };
     let with_id = format!("03070301{}", "ab".repeat(16));
-    let of_newest = format!("04{}", &with_id[2..]);
+    let of_newest = format!("04{}0a32", &with_id[2..]);
     for (hello, cluster, said, answer, read) in [
         (up_to(1), id, "0101", "0107", welcome(0, NodeCluster::Untold)),
         (up_to(2), id, "0102", "020703", welcome(3, NodeCluster::Untold)),
-        (ClientHello::OURS, NodeCluster::NoId, "0104", "04070300", newest(NodeCluster::NoId)),
+        (ClientHello::OURS, NodeCluster::NoId, "0104", "040703000a32", newest(NodeCluster::NoId)),
         (up_to(3), id, "0103", &with_id, welcome(3, id)),
         (ClientHello::OURS, id, "0104", &of_newest, newest(id)),
     ] {

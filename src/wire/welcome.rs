@@ -1,5 +1,7 @@
 //! The start of a client's connection: its hello, and the node's welcome, which a later notice may replace.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use raftmap_storage::types::NodeId;
 use serde::{Deserialize, Serialize};
@@ -19,7 +21,7 @@ const WITH_ERA: u32 = 2;
 /// and write batches.
 const WITH_CLUSTER_ID: u32 = 3;
 /// The version of release 0.4.0, in which a write batch may hold transactions, and a refusal at the quota says what sets it. Its
-/// welcome has the fields of [`WITH_CLUSTER_ID`].
+/// welcome also has the node's timing.
 const WITH_BATCHED_TRANSACTIONS: u32 = 4;
 /// The first bytes of a notice. No response starts with them: a response's id is followed by 0 or 1.
 const NOTICE: [u8; 2] = [0, 2];
@@ -42,8 +44,8 @@ pub struct ServerHello {
     pub node: NodeId,
 }
 
-/// A node's response in any protocol version: a [`ServerHello`], from version 2 on the restore epoch, and from 3 on the cluster
-/// id.
+/// A node's response in any protocol version: a [`ServerHello`], from version 2 on the restore epoch, from 3 on the cluster
+/// id, and from 4 on the timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Welcome {
     /// The node.
@@ -53,8 +55,25 @@ pub struct Welcome {
     pub era: u32,
     /// Its cluster id.
     pub cluster: NodeCluster,
-    /// The node supports client protocol 4.
-    pub is_since_0_4: bool,
+    /// Its timing. `None` if the node or the client is of version 0.3.0 or earlier.
+    pub timing: Option<ServerTiming>,
+}
+
+/// What a node tells a client of its Raft timing, so that the client knows how soon a dead leader can have a successor.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerTiming {
+    /// The heartbeat interval.
+    pub heartbeat_ms: u32,
+    /// The shortest election timeout.
+    pub election_min_ms: u32,
+}
+
+impl ServerTiming {
+    /// Rounds both down to milliseconds.
+    pub fn new(heartbeat: Duration, election_min: Duration) -> Self {
+        let ms = |time: Duration| u32::try_from(time.as_millis()).unwrap_or(u32::MAX);
+        Self { heartbeat_ms: ms(heartbeat), election_min_ms: ms(election_min) }
+    }
 }
 
 /// What a node tells a client about its cluster id.
@@ -151,40 +170,29 @@ impl Welcome {
         if !hello.takes_cluster_id() || self.cluster == NodeCluster::Untold {
             return super::encode("server hello", &(said(WITH_ERA), self.era), HELLO_MAX);
         }
-        let newest = if self.is_since_0_4 { WITH_BATCHED_TRANSACTIONS } else { WITH_CLUSTER_ID };
-        super::encode(
-            "server hello",
-            &(said(newest.min(hello.protocol_max)), self.era, self.cluster.id()),
-            HELLO_MAX,
-        )
+        if let Some(timing) = self.timing.filter(|_| hello.protocol_max >= WITH_BATCHED_TRANSACTIONS) {
+            let welcome = (said(WITH_BATCHED_TRANSACTIONS), self.era, self.cluster.id(), timing);
+            return super::encode("server hello", &welcome, HELLO_MAX);
+        }
+        super::encode("server hello", &(said(WITH_CLUSTER_ID), self.era, self.cluster.id()), HELLO_MAX)
     }
 
     /// Decodes the message.
     pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
-        if let Ok((
-            ServerHello { protocol: protocol @ (WITH_CLUSTER_ID | WITH_BATCHED_TRANSACTIONS), node },
-            era,
-            id,
-        )) = codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
+        if let Ok((ServerHello { protocol: WITH_BATCHED_TRANSACTIONS, node }, era, id, timing)) =
+            codec::decode::<(_, _, Option<ClusterUuid>, _)>(bytes, HELLO_MAX)
         {
-            return Ok(Self {
-                node,
-                era,
-                cluster: id.into(),
-                is_since_0_4: protocol == WITH_BATCHED_TRANSACTIONS,
-            });
+            return Ok(Self { node, era, cluster: id.into(), timing: Some(timing) });
         }
-        let (cluster, is_since_0_4) = (NodeCluster::Untold, false);
+        if let Ok((ServerHello { protocol: WITH_CLUSTER_ID, node }, era, id)) =
+            codec::decode::<(_, _, Option<ClusterUuid>)>(bytes, HELLO_MAX)
+        {
+            return Ok(Self { node, era, cluster: id.into(), timing: None });
+        }
+        let (cluster, timing) = (NodeCluster::Untold, None);
         match codec::decode(bytes, HELLO_MAX) {
-            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => {
-                Ok(Self { node, era, cluster, is_since_0_4 })
-            }
-            _ => ServerHello::decode(bytes).map(|hello| Self {
-                node: hello.node,
-                era: 0,
-                cluster,
-                is_since_0_4,
-            }),
+            Ok((ServerHello { protocol: WITH_ERA, node }, era)) => Ok(Self { node, era, cluster, timing }),
+            _ => ServerHello::decode(bytes).map(|hello| Self { node: hello.node, era: 0, cluster, timing }),
         }
     }
 

@@ -1,5 +1,5 @@
-//! The simulator in seconds: a few random worlds, its parts (`parts`), and each check of its watcher
-//! (`watch`). `tests/sim.rs` has the long runs.
+//! The simulator in seconds: a few random worlds, its parts (`parts`), each check of its watcher (`watch`),
+//! and the time of a failover (`failover`). `tests/sim.rs` has the long runs.
 
 #![allow(
     clippy::unwrap_used,
@@ -9,6 +9,7 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod failover;
 mod parts;
 mod watch;
 

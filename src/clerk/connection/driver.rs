@@ -395,6 +395,9 @@ impl State {
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
+        if let Link::Remote(place) = &connection.link {
+            self.machine.greeted(server, place.welcome().node, place.welcome().timing);
+        }
         let info = connection.link.info();
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);

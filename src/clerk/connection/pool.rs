@@ -144,9 +144,14 @@ pub(crate) struct Place {
 impl Place {
     /// What the server last reported about its cluster.
     pub(in crate::clerk) fn info(&self) -> ServerInfo {
-        let Welcome { era, cluster, is_since_0_4, .. } =
+        let Welcome { era, cluster, timing, .. } =
             lock(&self.line.clerks).notice.unwrap_or(self.line.welcome);
-        ServerInfo { era: Some(era), cluster, is_since_0_4 }
+        ServerInfo { era: Some(era), cluster, is_since_0_4: timing.is_some() }
+    }
+
+    /// What the server said when the connection began.
+    pub(in crate::clerk) fn welcome(&self) -> Welcome {
+        self.line.welcome
     }
 
     /// Stops the connection from assigning further slots.

@@ -28,6 +28,7 @@ impl Machine {
             Ok(_) | Err(_) => self.servers.heard(self.now, server),
         }
         match response.body {
+            body if self.probes.get(&server) == Some(&response.id) => self.probed(server, &body),
             Ok(Answer::WrittenBatch(results)) => {
                 self.batch_written(server, response.id, results, |index, reply| Answer::Written {
                     index,

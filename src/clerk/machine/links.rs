@@ -115,8 +115,14 @@ impl Machine {
         self.calls.iter().filter(|(_, call)| is_there(call)).map(|(id, _)| id).collect()
     }
 
-    /// Calls that were sent on the server's connection are in doubt, and ready to be sent again.
     pub(super) fn lose_link(&mut self, server: ServerId) {
+        self.recall(server);
+        self.probes.remove(&server);
+        self.servers.link_down(self.now, server);
+    }
+
+    /// Calls that were sent to the server are in doubt, and ready to be sent again.
+    pub(super) fn recall(&mut self, server: ServerId) {
         self.split_all_batches();
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
@@ -127,7 +133,6 @@ impl Machine {
             }
             self.calls.set_state(id, State::Ready);
         }
-        self.servers.link_down(self.now, server);
     }
 
     /// The last server, the in-process node, has stopped permanently: every call ends.

@@ -5,19 +5,16 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use crate::wire::client::NodeCluster;
+use super::pace::Pace;
+use crate::wire::client::{NodeCluster, ServerTiming};
 use crate::wire::members::Address;
 
-/// How long a connection attempt runs before the next server is tried in parallel.
-const STAGGER: Duration = Duration::from_millis(100);
 /// How long a server with an outstanding request may send nothing before another server is tried.
 pub(in crate::clerk) const SILENCE: Duration = Duration::from_millis(300);
 /// How long a request may go unanswered at a server that answers others, and how long a server may refuse all requests as busy.
 const ATTEMPT: Duration = Duration::from_millis(1_000);
 /// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
 const SUSPICION: Duration = Duration::from_millis(1_000);
-/// The pause before a retry when no server names a reachable leader.
-const NO_LEADER_PAUSE: Duration = Duration::from_millis(25);
 /// Pause before a server that could not be reached is tried again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 /// The first and the longest handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would
@@ -145,6 +142,9 @@ struct Server {
     is_since_0_4: bool,
     /// The latest connection was closed because of the server's cluster: late responses are ignored.
     is_refused: bool,
+    /// The node that the latest connection led to. One node may be in the list under several addresses.
+    node: Option<NodeId>,
+    timing: Option<ServerTiming>,
 }
 
 impl Server {
@@ -170,6 +170,8 @@ impl Server {
             is_since_0_3: false,
             is_since_0_4: false,
             is_refused: false,
+            node: None,
+            timing: None,
         }
     }
 
@@ -191,11 +193,11 @@ impl Server {
     }
 
     /// Whether the server is unreachable from this client. A redirect to it then goes to the next server in the list instead.
-    fn leads_nowhere(&self, now: Duration) -> bool {
+    fn leads_nowhere(&self, now: Duration, stagger: Duration) -> bool {
         match self.link {
             Link::Up => false,
             Link::Gone => true,
-            Link::Connecting { since } => since + STAGGER <= now,
+            Link::Connecting { since } => since + stagger <= now,
             Link::Down { .. } => self.unreached.as_ref().is_some_and(|(at, _)| now < *at + SUSPICION),
         }
     }
@@ -211,12 +213,16 @@ impl Server {
 pub struct Servers {
     list: Vec<Server>,
     current: usize,
+    pace: Pace,
+    /// When to look whether the current server is silent, and a search for its successor is due.
+    search_at: Option<Duration>,
 }
 
 impl Servers {
     /// The first address is tried first.
     pub fn new(addresses: Vec<ServerAddress>) -> Self {
-        Self { list: addresses.into_iter().map(|address| Server::new(address, true)).collect(), current: 0 }
+        let list = addresses.into_iter().map(|address| Server::new(address, true)).collect();
+        Self { list, current: 0, pace: Pace::default(), search_at: None }
     }
 
     /// The server that requests currently go to.
@@ -321,6 +327,7 @@ impl Servers {
         if let Some(found) = self.list.get_mut(server.0) {
             found.asked.get_or_insert(now);
         }
+        self.expect_response(now);
     }
 
     /// Records that a request to the server was abandoned. Calls with short deadlines may each end before the server has been
@@ -386,14 +393,14 @@ impl Servers {
             && at != from.0
             && let Some(found) = self.list.get_mut(at)
             && !found.is_suspect(now)
-            && !found.leads_nowhere(now)
+            && !found.leads_nowhere(now, self.pace.stagger)
             && found.redirects.ignored_until <= now
         {
             (self.current, found.redirects.named) = (at, Some(id));
-            return found.waits_to_retry().then_some(NO_LEADER_PAUSE);
+            return found.waits_to_retry().then_some(self.pace.no_leader_pause);
         }
         self.leave(now, from);
-        Some(NO_LEADER_PAUSE)
+        Some(self.pace.no_leader_pause)
     }
 
     pub(in crate::clerk) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
@@ -410,6 +417,75 @@ impl Servers {
             (self.list.len() < SERVERS_MAX).then(|| self.list.push(new))?;
             Some(self.list.len() - 1)
         })
+    }
+
+    // ---- The search for a successor ----
+
+    /// Records what a server's welcome says of its node.
+    pub fn greeted(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            (found.node, found.timing) = (Some(node), timing);
+        }
+        self.pace = Pace::of(self.list.iter().filter_map(|server| server.timing));
+    }
+
+    pub(super) fn pace(&self) -> Pace {
+        self.pace
+    }
+
+    /// A request was sent `now`. There is no search if the calls leave a silent server sooner than it can have a successor.
+    pub(super) fn expect_response(&mut self, now: Duration) {
+        if let Some(after) = self.pace.search_after.filter(|after| *after < SILENCE && self.list.len() > 1) {
+            self.search_at(now + after);
+        }
+    }
+
+    /// Makes a search due at this time at the latest.
+    pub(super) fn search_at(&mut self, at: Duration) {
+        self.search_at = Some(self.search_at.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    pub(super) fn search_due_at(&self) -> Option<Duration> {
+        self.search_at
+    }
+
+    /// If a search is due, returns the silence that it takes.
+    pub(super) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
+        self.search_at.take_if(|at| *at <= now).and(self.pace.search_after).filter(|_| self.current_is_up())
+    }
+
+    /// When the current server last sent any response.
+    pub(super) fn current_heard(&self) -> Duration {
+        self.list.get(self.current).map_or(Duration::ZERO, |server| server.heard)
+    }
+
+    /// When the current server was first asked after that.
+    pub(super) fn current_asked(&self) -> Option<Duration> {
+        self.list.get(self.current)?.asked
+    }
+
+    /// The connected servers that are another node than the current one.
+    pub(super) fn other_nodes(&self) -> Vec<ServerId> {
+        let current = self.list.get(self.current).and_then(|server| server.node);
+        let others = self
+            .list
+            .iter()
+            .enumerate()
+            .filter(|(_, server)| server.link == Link::Up && server.node != current);
+        others.map(|(at, _)| ServerId(at)).collect()
+    }
+
+    /// Whether a connected server is this node.
+    pub(super) fn knows(&self, node: NodeId) -> bool {
+        self.list.iter().any(|server| server.link == Link::Up && server.node == Some(node))
+    }
+
+    /// Leaves the silent current server for one that has proved to lead.
+    pub(super) fn succeed(&mut self, now: Duration, leader: ServerId) {
+        if let Some(silent) = self.list.get_mut(self.current) {
+            (silent.suspect_until, silent.asked) = (now + SUSPICION, None);
+        }
+        self.current = leader.0;
     }
 
     // ---- Clusters ----
@@ -574,7 +650,7 @@ impl Servers {
                     self.current = at;
                     return None;
                 }
-                Link::Connecting { since } if now < since + STAGGER => return None,
+                Link::Connecting { since } if now < since + self.pace.stagger => return None,
                 Link::Connecting { .. } | Link::Gone => {}
                 Link::Down { retry_at } if now < retry_at => {}
                 Link::Down { .. } => {
@@ -600,7 +676,7 @@ impl Servers {
     /// When `connect` may have more to do. Only future times count, because all that was due has been done.
     pub fn connect_at(&self, now: Duration) -> Option<Duration> {
         let times = self.list.iter().filter_map(|server| match server.link {
-            Link::Connecting { since } => Some(since + STAGGER),
+            Link::Connecting { since } => Some(since + self.pace.stagger),
             Link::Down { retry_at } => Some(retry_at),
             Link::Up | Link::Gone => None,
         });

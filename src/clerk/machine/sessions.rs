@@ -12,7 +12,7 @@ use crate::wire::client::{Answer, Ask, Refusal, Request};
 pub(super) struct Opening {
     pub(super) request: u64,
     pub(super) server: ServerId,
-    at: Duration,
+    pub(super) at: Duration,
     check: Duration,
 }
 
@@ -25,6 +25,7 @@ impl Machine {
         }
         let (request, server) = (self.draw_request(), self.servers.current());
         self.opening = Some(Opening { request, server, at: self.now, check: self.first_check(self.now) });
+        self.servers.expect_response(self.now);
         self.outputs.push(Output::Send(server, Request { id: request, body: Ask::Open }));
     }
 

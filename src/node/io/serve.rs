@@ -18,7 +18,7 @@ use crate::node::shared::{Shared, lock};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
 use crate::raft::{RoleKind, SoftState};
 use crate::wire::client::{
-    Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, Welcome, decode_request,
+    Answer, Ask, ClientHello, NodeCluster, Refusal, Request, Response, ServerTiming, Welcome, decode_request,
     encode_response,
 };
 use crate::wire::{WireError, pack};
@@ -35,6 +35,7 @@ pub fn owner(name: &Name) -> Owner {
 pub(in crate::node) struct Service {
     pub(in crate::node) shared: Arc<Shared>,
     pub(in crate::node) node: NodeId,
+    pub(in crate::node) timing: ServerTiming,
     pub(in crate::node) soft: watch::Receiver<SoftState>,
     pub(in crate::node) reachability: Arc<Reachability>,
 }
@@ -49,12 +50,17 @@ impl ClientService for Service {
         let hello = ClientHello::decode(&hello).map_err(|error| error.to_string())?;
         hello.check()?;
         let cluster = self.shared.cluster_id().into();
-        let welcome =
-            Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster, is_since_0_4: true };
+        let welcome = Welcome {
+            node: self.node,
+            era: self.shared.era().unwrap_or(0),
+            cluster,
+            timing: Some(self.timing),
+        };
         let answer = welcome.encode(&hello).map_err(|error| error.to_string())?;
         let notices = hello.takes_cluster_id().then(|| Notices {
             shared: self.shared.clone(),
             node: self.node,
+            timing: self.timing,
             told: Mutex::new(cluster),
             has_told_id: AtomicBool::new(cluster.id().is_some()),
         });
@@ -86,6 +92,7 @@ struct Remote {
 struct Notices {
     shared: Arc<Shared>,
     node: NodeId,
+    timing: ServerTiming,
     /// Locked until a notice is queued, so that no response of another thread overtakes it.
     told: Mutex<NodeCluster>,
     has_told_id: AtomicBool,
@@ -101,8 +108,12 @@ impl Notices {
         if cluster == *told {
             return;
         }
-        let welcome =
-            Welcome { node: self.node, era: self.shared.era().unwrap_or(0), cluster, is_since_0_4: true };
+        let welcome = Welcome {
+            node: self.node,
+            era: self.shared.era().unwrap_or(0),
+            cluster,
+            timing: Some(self.timing),
+        };
         if let Ok(notice) = welcome.encode_notice(hello) {
             replies.send(&[notice]);
             *told = cluster;

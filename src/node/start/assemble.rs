@@ -35,6 +35,7 @@ use crate::node::snapshot::jobs::Jobs;
 use crate::node::snapshot::receive::Arrivals;
 use crate::node::stop::StopReason;
 use crate::node::{Monitor, Node};
+use crate::wire::client::ServerTiming;
 
 /// The bound port and the identity of a node that does not accept connections yet.
 pub(in crate::node) struct Network {
@@ -84,6 +85,8 @@ fn assemble<F: Fs>(
     let clients = LocalClients::new(shared.clone(), serve::owner(&name));
     let clerk = own_clerk(&options, endpoint.clone(), &clients);
     clerk.read_from(shared.shelf.clone());
+    let timing = ServerTiming::new(config.timing.heartbeat, config.timing.election_min);
+    clerk.greet_own_node(NodeId(config.id), timing);
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
     let progress = arrivals.progress();
@@ -95,8 +98,13 @@ fn assemble<F: Fs>(
             PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
         let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current(), shared.clone()));
         prober = Some(reachability.clone());
-        let service =
-            Service { shared: shared.clone(), node: NodeId(config.id), soft: soft.clone(), reachability };
+        let service = Service {
+            shared: shared.clone(),
+            node: NodeId(config.id),
+            timing,
+            soft: soft.clone(),
+            reachability,
+        };
         let shown = tokio::sync::Mutex::new(identity.clone());
         renewal = Some(Renewal { dir: config.identity.clone(), shown, endpoint });
         let peers = peers.insert(start_network(port, &options, identity, input, service, runtime.handle())?);

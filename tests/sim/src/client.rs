@@ -7,7 +7,7 @@ use bytes::Bytes;
 use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, ServerInfo};
 use raftmap::kv::{Command, Owner, Reply};
 use raftmap::wire::client::{
-    Answer, Ask, NodeCluster, Query, Request, Response, decode_request, encode_request,
+    Answer, Ask, NodeCluster, Query, Request, Response, ServerTiming, decode_request, encode_request,
 };
 use raftmap::wire::pack;
 
@@ -202,6 +202,9 @@ impl World {
         self.clients[client].told.insert(server, info);
         // Every other client is of an earlier release.
         self.clients[client].machine.use_batches(self.setup.packs.is_some() && client.is_multiple_of(2));
+        let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
+        let timing = Some(timing).filter(|_| self.setup.tells_timing() && info.is_since_0_4);
+        self.clients[client].machine.greeted(server, self.nodes[node].id(), timing);
         self.clients[client].machine.identify(self.now, server, info);
         self.client_acts(client);
     }

@@ -92,6 +92,7 @@ pub const USUAL: &[&str] = &[
 /// Those worlds may do without them, a long run may not. Sorted.
 pub const RARE: &[&str] = &[
     "a candidate found that another leads",
+    "a clerk found the successor of a silent leader",
     "a clerk left a server that stayed busy",
     "a clerk left a server that was silent to all its calls",
     "a clerk left a silent server",

@@ -443,6 +443,11 @@ impl Setup {
         self
     }
 
+    /// Whether servers tell clients their timing. In most of the seeds in which the known bugs are found they do not, as in 0.3.0.
+    pub fn tells_timing(&self) -> bool {
+        self.packs.is_some() || self.seed > 1_600
+    }
+
     /// The configuration of the node in this place.
     pub fn node(&self, at: usize) -> NodeConfig {
         let peers: BTreeMap<u64, SocketAddr> =

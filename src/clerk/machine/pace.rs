@@ -1,0 +1,46 @@
+//! How soon a client retries, as it follows from the timing that its servers report.
+
+use std::time::Duration;
+
+use crate::wire::client::ServerTiming;
+
+/// No server can make a client poll faster than this.
+const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
+
+/// The pauses of a client. None is longer than with servers that report no timing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Pace {
+    /// The pause before a retry when no server names a reachable leader, and between two probes of a search.
+    pub(super) no_leader_pause: Duration,
+    /// How long a connection attempt runs before the next server is tried in parallel.
+    pub(super) stagger: Duration,
+    /// How long the leader must be silent before a successor can have been elected. `None`: unknown.
+    pub(super) search_after: Option<Duration>,
+}
+
+impl Default for Pace {
+    fn default() -> Self {
+        Self {
+            no_leader_pause: Duration::from_millis(25),
+            stagger: Duration::from_millis(100),
+            search_after: None,
+        }
+    }
+}
+
+impl Pace {
+    /// The pace for members with these timings. The quickest of them is the first to campaign.
+    pub(super) fn of(timings: impl Iterator<Item = ServerTiming>) -> Self {
+        timings.fold(Self::default(), |pace, timing| {
+            let heartbeat = Duration::from_millis(timing.heartbeat_ms.into()).max(HEARTBEAT_MIN);
+            // A follower's timer may have run for one heartbeat when the leader dies.
+            let election = Duration::from_millis(timing.election_min_ms.into()).saturating_sub(heartbeat);
+            let election = election.max(heartbeat);
+            Self {
+                no_leader_pause: pace.no_leader_pause.min(heartbeat),
+                stagger: pace.stagger.min(2 * heartbeat),
+                search_after: Some(pace.search_after.map_or(election, |other| other.min(election))),
+            }
+        })
+    }
+}

@@ -1,0 +1,90 @@
+//! The search for the successor of a silent leader.
+//!
+//! A dead leader says nothing, and neither does one behind a slow link or disk. So silence alone moves no call before
+//! [`SILENCE`] is over. Once it has lasted long enough for an election, the client connects to the other servers and *probes*
+//! each with a linearizable read. Only a leader that a quorum confirms can answer that, and only such an answer from another node
+//! moves the calls. A search in vain costs a few refused reads: no write is sent twice, and none is put in doubt.
+
+use std::time::Duration;
+
+use raftmap_storage::types::NodeId;
+
+use super::calls::State;
+use super::servers::SILENCE;
+use super::{Machine, Output, ServerId};
+use crate::wire::client::{Answer, Ask, Query, Refusal, Request, ServerTiming};
+
+impl Machine {
+    /// Records which node a server is, and its timing if it reports one. Call it for each new connection.
+    pub fn greeted(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
+        self.servers.greeted(server, node, timing);
+    }
+
+    /// Probes the other servers, if the current one has been silent for long enough.
+    pub(super) fn search_if_due(&mut self) {
+        let Some(after) = self.servers.take_due_search(self.now) else { return };
+        // A server that answers is looked at again later, without a walk over the calls.
+        let heard = Some(self.servers.current_heard()).filter(|heard| self.now < *heard + after);
+        match heard.or_else(|| self.silent_since()) {
+            Some(since) if self.now < since + after => {
+                self.probes.clear();
+                self.servers.search_at(since + after);
+            }
+            Some(since) if self.now < since + SILENCE => self.probe(),
+            Some(_) | None => self.probes.clear(),
+        }
+    }
+
+    /// Since when the current server owes a response and has sent none.
+    fn silent_since(&self) -> Option<Duration> {
+        let current = self.servers.current();
+        let calls = self.calls.iter().filter_map(|(_, call)| match *call.state() {
+            State::Sent { server, at, .. } => (server == current).then_some(at),
+            State::Ready | State::Pausing(_) | State::Blocked | State::Parked => None,
+        });
+        let batch = self.batches.due_at().map(|due| due.saturating_sub(SILENCE));
+        let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
+        // Calls with short deadlines may all have ended.
+        let ended = self.servers.current_asked().filter(|asked| self.now < *asked + SILENCE);
+        let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
+        Some(oldest.max(self.servers.current_heard()))
+    }
+
+    fn probe(&mut self) {
+        self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
+        for server in self.servers.other_nodes() {
+            if !self.probes.contains_key(&server) {
+                let id = self.draw_request();
+                self.probes.insert(server, id);
+                self.outputs.push(Output::Send(server, Request { id, body: Ask::Read(Query::Len) }));
+            }
+        }
+        self.servers.search_at(self.now + self.servers.pace().no_leader_pause);
+    }
+
+    /// Handles the response to a probe.
+    pub(super) fn probed(&mut self, server: ServerId, body: &Result<Answer, Refusal>) {
+        self.probes.remove(&server);
+        match body {
+            Ok(_) if self.is_successor(server) => {
+                sometimes!("a clerk found the successor of a silent leader");
+                self.probes.clear();
+                self.recall(self.servers.current());
+                self.servers.succeed(self.now, server);
+                self.learn_soon();
+            }
+            // A follower's word may be stale, so the node that it names is only probed.
+            Err(Refusal::NotLeader { leader: Some((node, address)) }) if !self.servers.knows(*node) => {
+                self.meet(&(*address).into());
+            }
+            Ok(_) | Err(_) => {}
+        }
+    }
+
+    /// Whether the current server is still silent, and `server` another node.
+    fn is_successor(&self, server: ServerId) -> bool {
+        let waited = self.silent_since().zip(self.servers.pace().search_after);
+        waited.is_some_and(|(since, after)| since + after <= self.now)
+            && self.servers.other_nodes().contains(&server)
+    }
+}

@@ -1,0 +1,145 @@
+//! The search for a silent leader's successor, with elections of 50 ms and more.
+
+use super::*;
+use crate::wire::client::ServerTiming;
+
+const C: ServerId = ServerId(2);
+const QUICK: Option<ServerTiming> = Some(ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
+const CONFIRMED: Result<Answer, Refusal> = Ok(Answer::Len { index: Index(20), pairs: 1 });
+
+fn names(node: u16) -> Result<Answer, Refusal> {
+    Err(Refusal::NotLeader { leader: Some((NodeId(node.into()), address(node))) })
+}
+
+/// A client of three members that has sent a write to the leader `A` at 100 ms.
+fn waiting(timing: Option<ServerTiming>) -> (Machine, CallId, Request) {
+    let mut machine = connected();
+    machine.greeted(A, NodeId(1), timing);
+    let call = machine.write(ms(100), ms(5_000), put("x"));
+    let request = sent(&mut machine, A);
+    (machine, call, request)
+}
+
+/// Runs the timers until `end`. Each server is the node that `node` says, and answers probes as `answer` says. Returns the first
+/// write that is sent, with its time, and the number of probes.
+fn search(
+    machine: &mut Machine,
+    end: u64,
+    node: impl Fn(ServerId) -> u64,
+    answer: impl Fn(ServerId, u64) -> Result<Answer, Refusal>,
+) -> (Option<(u64, ServerId, Request)>, usize) {
+    let mut probes = 0;
+    while let Some(now) = machine.wake_at().map(|at| at.as_millis() as u64).filter(|at| *at < end) {
+        machine.tick(ms(now));
+        let mut outputs = machine.outputs();
+        while let Some(output) = outputs.pop() {
+            match output {
+                Output::Connect(server) => {
+                    machine.greeted(server, NodeId(node(server)), None);
+                    machine.link_up(ms(now), server);
+                }
+                Output::Send(server, Request { id, body: Ask::Read(Query::Len) }) => {
+                    probes += 1;
+                    respond(machine, now, server, id, answer(server, now));
+                }
+                Output::Send(server, request) => return (Some((now, server, request)), probes),
+                Output::Disconnect(_) | Output::Finish(..) => {}
+            }
+            outputs.extend(machine.outputs());
+        }
+    }
+    (None, probes)
+}
+
+fn by_place(server: ServerId) -> u64 {
+    server.0 as u64 + 1
+}
+
+/// `C` is elected at 165 ms.
+fn elected(server: ServerId, now: u64) -> Result<Answer, Refusal> {
+    match now {
+        ..165 => names(1),
+        _ if server == C => CONFIRMED,
+        _ => names(3),
+    }
+}
+
+#[test]
+fn a_write_goes_to_the_successor_within_a_heartbeat_under_the_same_number() {
+    let (mut machine, call, first) = waiting(QUICK);
+    let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
+    assert_eq!((at, server, number(&again)), (170, C, number(&first)));
+    done(&mut machine, 171, C, again.id);
+    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+}
+
+#[test]
+fn a_write_that_the_successor_refuses_stays_in_doubt() {
+    let (mut machine, call, _) = waiting(QUICK);
+    let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
+    respond(&mut machine, at, server, again.id, Err(Refusal::Busy));
+    machine.tick(ms(5_000));
+    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+}
+
+#[test]
+fn a_slow_leader_keeps_its_write_and_the_search_ends_with_its_response() {
+    let (mut machine, call, first) = waiting(QUICK);
+    assert_eq!(search(&mut machine, 390, by_place, |_, _| names(1)), (None, 48));
+    done(&mut machine, 390, A, first.id);
+    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(search(&mut machine, 60_000, by_place, |_, _| names(1)), (None, 0));
+    assert_eq!(machine.wake_at(), None);
+}
+
+#[test]
+fn neither_a_stale_follower_nor_another_address_of_the_leader_moves_a_write() {
+    assert_eq!(search(&mut waiting(QUICK).0, 400, by_place, |_, _| names(2)).0, None);
+    assert_eq!(search(&mut waiting(QUICK).0, 400, |_| 1, |_, _| CONFIRMED), (None, 0));
+}
+
+#[test]
+fn a_successor_that_only_a_follower_knows_is_found() {
+    let answer = |server, _| if server == ServerId(3) { CONFIRMED } else { names(4) };
+    let (at, server, _) = search(&mut waiting(QUICK).0, 400, by_place, answer).0.unwrap();
+    assert_eq!((at, server), (170, ServerId(3)));
+}
+
+#[test]
+fn silence_counts_from_the_last_response_while_an_earlier_write_waits() {
+    let (mut machine, _, first) = waiting(QUICK);
+    machine.write(ms(101), ms(5_000), put("y"));
+    let second = sent(&mut machine, A);
+    done(&mut machine, 105, A, first.id);
+    let (at, _, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
+    assert_eq!((at, number(&again).1), (165, number(&second).1));
+}
+
+#[test]
+fn a_session_is_opened_at_the_successor() {
+    let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
+    machine.greeted(A, NodeId(1), QUICK);
+    machine.link_up(ms(0), A);
+    machine.write(ms(100), ms(5_000), put("x"));
+    sent(&mut machine, A);
+    let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
+    assert_eq!((at, server, again.body), (170, C, Ask::Open));
+}
+
+#[test]
+fn servers_with_no_timing_or_a_slow_one_get_no_probe() {
+    for timing in [None, Some(ServerTiming { heartbeat_ms: 100, election_min_ms: 1_000 })] {
+        let (resent, probes) = search(&mut waiting(timing).0, 401, by_place, elected);
+        assert_eq!((resent.map(|(at, server, _)| (at, server)), probes), (Some((400, B)), 0));
+    }
+}
+
+#[test]
+fn the_pause_without_a_leader_is_a_heartbeat_within_bounds() {
+    for (heartbeat_ms, pause) in [(0, 10), (15, 15), (u32::MAX, 25)] {
+        let (mut machine, _, first) = waiting(Some(ServerTiming { heartbeat_ms, election_min_ms: u32::MAX }));
+        machine.link_up(ms(100), B);
+        respond(&mut machine, 100, A, first.id, Err(Refusal::NotLeader { leader: None }));
+        assert_eq!(machine.wake_at(), Some(ms(100 + pause)));
+    }
+}

@@ -1,0 +1,87 @@
+//! What a client's writes meet with elections of 50 to 100 ms: how soon a dead leader's successor acknowledges one, and that a
+//! slow leader is not left.
+
+use std::time::Duration;
+
+use raftmap::Timing;
+
+use raftmap_sim::history::{End, What};
+use raftmap_sim::life::Crash;
+use raftmap_sim::net::{Bad, End as NetEnd};
+use raftmap_sim::setup::Setup;
+use raftmap_sim::speed;
+use raftmap_sim::world::World;
+
+const fn ms(millis: u64) -> Duration {
+    Duration::from_millis(millis)
+}
+
+/// Three members and an idle client that has written to their leader.
+fn settled(seed: u64) -> World {
+    let timing = Timing { heartbeat: ms(10), election_min: ms(50), election_max: ms(100) };
+    let mut setup = Setup { timing, ..speed::setup(10_000 + seed, ms(3_600_000)) };
+    (setup.load.clients, setup.load.pipeline) = (1, 0);
+    assert!(setup.tells_timing());
+    let mut world = World::new(setup);
+    world.clients[0].stopped = true;
+    while world.step(ms(1_000 + seed)) {}
+    put(&mut world, |_| ());
+    world
+}
+
+/// One put, until it is acknowledged.
+fn put(world: &mut World, mut after_each_event: impl FnMut(&World)) {
+    let (call, until) = (world.call(0, "reg-0", What::Put { value: "v".into() }), world.now + ms(5_000));
+    while !matches!(world.history[call].end, End::Written { .. }) {
+        assert!(world.step(until), "the put has no end");
+        after_each_event(world);
+    }
+}
+
+fn term(world: &World, at: usize) -> u64 {
+    world.nodes[at].life.as_ref().unwrap().replica.soft_state().term.0
+}
+
+/// A split vote costs another election timeout, which no client can help.
+#[test]
+fn a_write_is_acknowledged_within_150_ms_of_the_leader_s_death() {
+    let mut times = Vec::new();
+    for seed in 0..40 {
+        let mut world = settled(seed);
+        let (leader, killed) = (world.leader().unwrap(), world.now);
+        let before = term(&world, leader);
+        // As after `kill -9`, the client is told nothing.
+        world.connections.open.retain(|_, connection| connection.node != leader);
+        let cut = [(NetEnd::Client(0), NetEnd::Node(leader))];
+        world.links.cut_only(cut.into());
+        world.crash(leader, Crash::Kill);
+        let mut elected = None;
+        put(&mut world, |world| elected = elected.or(world.leader().map(|_| world.now)));
+        let (took, lag) = (world.now - killed, world.now - elected.unwrap());
+        let is_split = term(&world, world.leader().unwrap()) > before + 1;
+        assert!(lag <= ms(20), "seed {seed}: acknowledged {lag:?} after the election");
+        assert!(took <= ms(150) || is_split, "seed {seed}: {took:?}");
+        times.push(took);
+    }
+    times.sort();
+    assert!(times[times.len() * 3 / 4] <= ms(120), "{times:?}");
+}
+
+/// Each write takes so long that the client searches.
+#[test]
+fn a_leader_behind_a_slow_link_or_slow_disks_gets_each_write_once() {
+    for (seed, sync, slower) in [(0, ms(1), ms(200)), (1, ms(25), ms(20)), (2, ms(25), ms(200))] {
+        let mut world = settled(seed);
+        let leader = world.leader().unwrap();
+        let last_index =
+            |world: &World| world.nodes[leader].life.as_ref().unwrap().replica.raft().status().last.index.0;
+        let (before, entries) = (term(&world, leader), last_index(&world));
+        world.nodes.iter_mut().for_each(|node| node.sync = sync);
+        for at in 0..3 {
+            world.links.worsen(NetEnd::Client(0), NetEnd::Node(at), Bad { slower, loss: 0, doubled: 0 });
+        }
+        (0..10).for_each(|_| put(&mut world, |_| ()));
+        assert_eq!(world.connections.open.len(), 3, "seed {seed}: there was no search");
+        assert_eq!((term(&world, leader), last_index(&world) - entries), (before, 10), "seed {seed}");
+    }
+}
