@@ -3,6 +3,7 @@
 
 mod batches;
 mod cluster;
+mod locks;
 mod members;
 mod private;
 mod read_snapshots;

@@ -17,6 +17,7 @@ use crate::clerk::fork::Origin;
 use crate::clerk::machine::id_map::IdMap;
 use crate::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, Unsent};
 use crate::clerk::{WINDOW, clock};
+use crate::kv::Limits;
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -59,6 +60,8 @@ pub(in crate::clerk) struct State {
     /// When the timer task wakes.
     pub(in crate::clerk) armed: Option<Duration>,
     pub(super) flushers: Flushers,
+    /// The cluster's limits, which never change, with the count of cluster changes at which they were asked for.
+    pub(in crate::clerk) limits: Option<(u64, Limits)>,
     /// Requests that no link has been given yet, in order.
     unsent: SmallVec<[Sending; 1]>,
     /// A thread is passing requests to the links. It also takes those that are added meanwhile, so that none overtakes another.
@@ -306,6 +309,7 @@ impl State {
             outputs: Vec::new(),
             armed: None,
             flushers: Flushers::default(),
+            limits: None,
             unsent: SmallVec::new(),
             is_sending: false,
             over: false,

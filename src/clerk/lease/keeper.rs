@@ -97,12 +97,13 @@ impl Clerk {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_ttl(ttl)?;
         // An empty transaction, to fail early if this client cannot use locks.
-        self.done(Transaction::new()).await?;
+        let (_, limits) =
+            tokio::try_join!(self.done(Transaction::new()), async { Ok(self.known_limits().await) })?;
         let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
         let keeper = Arc::new(Keeper {
             clerk,
             ttl,
-            limits: self.limits().await?,
+            limits: limits?,
             runtime,
             kept: Mutex::default(),
             under_way: Arc::default(),
@@ -111,6 +112,17 @@ impl Clerk {
         });
         keeper.renewal.get_or_init(|| Task(tokio::spawn(renew(Arc::downgrade(&keeper), ttl))));
         Ok(Lease { keeper })
+    }
+
+    /// As [`limits`](Self::limits), but a client asks each cluster only once.
+    pub(super) async fn known_limits(&self) -> Result<Limits> {
+        let changes = self.cluster_changes();
+        if let Some((_, limits)) = self.shared.act(|state, _| state.limits).filter(|(of, _)| *of == changes) {
+            return Ok(limits);
+        }
+        let limits = self.limits().await?;
+        self.shared.act(|state, _| state.limits = Some((changes, limits)));
+        Ok(limits)
     }
 
     /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.

@@ -53,7 +53,7 @@ pub struct Lock {
 
 impl Lease {
     /// Acquires the lock `name`. Waits without a time limit, first come, first served. Dropping the future leaves the wait queue.
-    /// The lock's keys begin with `name` and a slash.
+    /// A free lock takes one round trip. The lock's keys begin with `name` and a slash.
     ///
     /// # Errors
     /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent refusal is.
@@ -83,8 +83,7 @@ impl Lease {
     /// As [`Clerk::commit`].
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         let line = Line::of(name.as_ref());
-        let nobody = Condition::Count { keys: line.keys(), pairs: 0..=0, since: u64::MAX };
-        if let Some(held) = self.keeper.insert(&line, b"", Some(nobody)).await? {
+        if let Some(held) = self.keeper.insert(&line, b"", Some(line.has_free(1))).await? {
             return Ok(Some(Lock { held, is_claim: false }));
         }
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
@@ -151,6 +150,15 @@ impl Lease {
     /// Notifies `waits` when the lock turns out to have another holder.
     async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32, waits: &Notify) -> Result<Lock> {
         let (line, releases) = (Line::of(name), self.keeper.releases());
+        // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
+        match self.keeper.insert(&line, value, Some(line.has_free(permits))).await {
+            Ok(Some(held)) if held.is_sure() && self.keeper.releases() == releases => {
+                return Ok(Lock { held, is_claim: false });
+            }
+            // Without the condition, a long value may still fit into a transaction.
+            Ok(_) | Err(Error::TooLarge(_)) => {}
+            Err(error) => return Err(error),
+        }
         while self.keeper.releases() == releases {
             let Some(held) = self.keeper.insert(&line, value, None).await? else { continue };
             if self.keeper.releases() == releases && held.awaits_turn(&line, permits, waits).await? {

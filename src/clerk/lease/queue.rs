@@ -68,6 +68,12 @@ impl Line {
         Transaction::new().push_for(&self.prefix, value, ttl)
     }
 
+    /// The condition under which a key that joins is a holder at once: fewer than `permits` keys are ahead of it. Other keys under
+    /// the queue's prefix count too, so a queue that fails it may still have a free permit.
+    pub fn has_free(&self, permits: u32) -> Condition {
+        Condition::Count { keys: self.keys(), pairs: 0..=permits.saturating_sub(1), since: u64::MAX }
+    }
+
     /// The key that [`join`](Self::join) inserted in the log entry at `version`.
     pub fn place(&self, version: u64) -> Place {
         Place { key: self.key(&format!("{version:016x}000")), version }

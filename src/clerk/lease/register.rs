@@ -59,7 +59,11 @@ impl Clerk {
         check_ttl(ttl)?;
         self.check_usable()?;
         let (clerk, key, value) = (self.clone(), copy(key), copy(value));
-        self.check_renewable(&Place { key: key.clone(), version: u64::MAX }, ttl, &self.limits().await?)?;
+        self.check_renewable(
+            &Place { key: key.clone(), version: u64::MAX },
+            ttl,
+            &self.known_limits().await?,
+        )?;
         let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
         // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
         let task = tokio::spawn(async move {

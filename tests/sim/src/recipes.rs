@@ -79,6 +79,11 @@ fn followed() -> Keys {
     Keys::prefix("r")
 }
 
+/// Joins the line only as a holder.
+fn take_free(permits: u32) -> Transaction {
+    line().join(b"", TTL).when(line().has_free(permits))
+}
+
 fn line() -> Line {
     Line::of(b"r/lock")
 }
@@ -104,7 +109,7 @@ impl Recipes {
         self.open.is_empty()
     }
 
-    fn next(&mut self, recipe: Recipe, dice: &mut Dice) -> Asked {
+    fn next(&mut self, recipe: Recipe, permits: u32, dice: &mut Dice) -> Asked {
         let reads = dice.pick(&[Reads::Newest, Reads::Own]);
         let follow = |follow: WatchRequest| Asked::Read(Query::WatchRequest(follow.into()), reads);
         match recipe {
@@ -118,6 +123,7 @@ impl Recipes {
                 Asked::Commit((0..dice.between(1, 3)).fold(Transaction::new(), |all, _| cache(all, dice)))
             }
             Recipe::Lock => match (&self.standing, dice.below(8)) {
+                (None, 0..3) => Asked::Commit(take_free(permits)),
                 (None, _) => Asked::Commit(line().join(b"", TTL)),
                 (Some(Standing { place, holds: true, .. }), 0) => {
                     let leave = place.leave();
@@ -236,9 +242,10 @@ impl World {
             return;
         }
         self.check_holders();
+        let permits = self.holders_max();
         let (client, sent) = (&mut self.clients[at], self.now);
         let deadline = sent + self.setup.load.deadline + Duration::from_millis(WAIT_MS.into());
-        let asked = client.recipes.next(recipe, &mut client.dice);
+        let asked = client.recipes.next(recipe, permits, &mut client.dice);
         let call = match asked.clone() {
             Asked::Read(query, reads) => client.machine.read(sent, deadline, query, reads),
             Asked::Commit(transaction) => client.machine.transact(sent, deadline, transaction),
@@ -314,6 +321,10 @@ impl World {
                     Ok(Transacted::Done { version, .. }) if asked == line().join(b"", TTL) => {
                         own.standing =
                             Some(Standing { place: line().place(version), sure_until: sure, holds: false });
+                    }
+                    Ok(Transacted::Done { version, .. }) if asked == take_free(permits) => {
+                        own.standing =
+                            Some(Standing { place: line().place(version), sure_until: sure, holds: true });
                     }
                     Ok(Transacted::Done { .. }) => {
                         own.standing.iter_mut().for_each(|standing| standing.sure_until = sure)

@@ -1,0 +1,107 @@
+//! How many requests leases and locks take.
+
+use std::sync::Mutex;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::*;
+use crate::clerk::{Clerk, Connector, LinkEvents};
+use crate::kv::{Condition, Limits, Transacted};
+use crate::wire::members::NodeInfo;
+
+const DAY: Duration = Duration::from_secs(86_400);
+
+#[derive(Default)]
+struct Seen {
+    requests: Mutex<Vec<&'static str>>,
+    /// Every lock has a holder.
+    is_taken: AtomicBool,
+}
+
+impl Seen {
+    fn take(&self) -> String {
+        std::mem::take(&mut *self.requests.lock().unwrap()).join(" ")
+    }
+}
+
+/// An in-process node that responds at once, so that no request is sent twice. It refuses to show a wait queue.
+struct Counter(LinkEvents, Arc<Seen>);
+
+impl LocalServer for Counter {
+    fn send(&self, Request { id, body }: Request) -> Handed {
+        let index = Index(id);
+        let transacted = |result| Answer::Transacted { index, result: Ok(result) };
+        let done = transacted(Transacted::Done { version: id, number: 0 });
+        let (name, answer) = match body {
+            Ask::Open => ("open", Answer::Opened { session: SessionId(7) }),
+            Ask::Transact(transact) => match transact.transaction.parts() {
+                ([], []) => ("empty", done),
+                ([], _) => ("store", done),
+                ([Condition::Count { .. }], _) if self.1.is_taken.load(Ordering::Relaxed) => {
+                    ("unmet", transacted(Transacted::Unmet { condition: 0, current: 1 }))
+                }
+                ([Condition::Count { pairs, .. }], _) if *pairs.end() > 0 => ("take-permit", done),
+                ([Condition::Count { .. }], _) => ("take", done),
+                _ => ("conditional", done),
+            },
+            Ask::Read(Query::Len) => ("index", Answer::Len { index, pairs: 0 }),
+            Ask::Read(Query::Scan(_)) => {
+                self.1.requests.lock().unwrap().push("scan");
+                self.0.responses([Response { id, body: Err(Refusal::NotAllowed) }]);
+                return Handed::Sent;
+            }
+            Ask::NodeInfo => {
+                let limits = Some(Limits::default());
+                ("limits", Answer::NodeInfo(Box::new(NodeInfo { limits, ..NodeInfo::default() })))
+            }
+            _ => return Handed::Sent,
+        };
+        self.1.requests.lock().unwrap().push(name);
+        self.0.responses([Response { id, body: Ok(answer) }]);
+        Handed::Sent
+    }
+}
+
+fn counted() -> (Clerk, Arc<Seen>) {
+    let (clerk, seen) = (Clerk::new(vec![local()], Connector::offline()), Arc::new(Seen::default()));
+    clerk.attach(|events| Arc::new(Counter(events, seen.clone())));
+    (clerk.with_deadline(ms(60_000)), seen)
+}
+
+#[tokio::test]
+async fn a_free_lock_and_its_release_take_one_request_each() {
+    let (clerk, seen) = counted();
+    let lease = clerk.lease(DAY).await.unwrap();
+    seen.take();
+    let locks = [
+        lease.lock("a").await.unwrap(),
+        lease.try_lock("b").await.unwrap().unwrap(),
+        lease.lock_timeout("c", Duration::ZERO).await.unwrap().unwrap(),
+        lease.campaign("d", "value").await.unwrap(),
+        lease.permit("e", 3).await.unwrap(),
+    ];
+    assert_eq!(seen.take(), "take take take take take-permit");
+    for lock in locks {
+        lock.release().await.unwrap();
+        assert_eq!(seen.take(), "conditional");
+    }
+}
+
+#[tokio::test]
+async fn a_lock_that_is_taken_is_queued_for_after_one_attempt() {
+    let (clerk, seen) = counted();
+    let lease = clerk.lease(DAY).await.unwrap();
+    seen.take();
+    seen.is_taken.store(true, Ordering::Relaxed);
+    assert!(lease.lock("a").await.is_err());
+    assert!(seen.take().starts_with("unmet store scan"));
+}
+
+#[tokio::test]
+async fn a_client_asks_for_the_limits_once() {
+    let (clerk, seen) = counted();
+    clerk.lease(DAY).await.unwrap();
+    assert_eq!(seen.take(), "open empty index limits");
+    clerk.within("other/").lease(DAY).await.unwrap();
+    let _registered = clerk.register("key", "value", DAY).await.unwrap();
+    assert_eq!(seen.take(), "empty store");
+}
