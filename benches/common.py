@@ -61,6 +61,16 @@ class Cluster(Processes):
     def ask(self, *words):
         return lines(*self.command(*words))[-1]
 
+    def leader(self):
+        """Waits until all members respond and one leads, and returns its id."""
+        for _ in range(300):
+            told = subprocess.run([str(word) for word in self.command("status")], capture_output=True, text=True).stdout
+            status = json.loads(told or "{}")
+            if status.get("leader") and all(node["reachable"] for node in status["nodes"]):
+                return status["leader"]
+            time.sleep(0.1)
+        raise SystemExit(f"the members of {self.binary} have no leader")
+
 
 def etcd_member(id, data, clients, peers):
     """The command of one member, given the URLs of all by id."""

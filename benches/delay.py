@@ -1,4 +1,4 @@
-"""A line between TUN devices that delays IPv4 packets and loses some, for kernels without netem."""
+"""Delay lines for kernels without netem: one between TUN devices that also loses packets, and one for UDP."""
 
 import collections
 import fcntl
@@ -8,10 +8,12 @@ import select
 import socket
 import struct
 import time
+from collections.abc import Callable
 
 TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 DESTINATION = slice(16, 20)  # of an IPv4 header
 PACKET_BYTES_MAX = 2_048
+DATAGRAM_BYTES_MAX, SOCKET_BUFFER_BYTES = 65_536, 4 << 20
 
 
 def device(name: str) -> int:
@@ -35,3 +37,29 @@ def carry(devices: dict[str, int], seconds: float, loss: float) -> None:
         while under_way and under_way[0][0] <= time.monotonic():
             _, target, packet = under_way.popleft()
             os.write(target, packet)
+
+
+def relay(
+    front: socket.socket, target: tuple[str, int], seconds: float, carried: Callable[[int], None]
+) -> None:
+    """Passes datagrams between those who send to `front` and `target`, each `seconds` later. Never returns.
+
+    `carried` is told the length of each. Unlike `carry`, this needs no privileges.
+    """
+    backs, sources = dict[tuple[str, int], socket.socket](), dict[socket.socket, tuple[str, int]]()
+    under_way = collections.deque[tuple[float, socket.socket, bytes, tuple[str, int]]]()
+    front.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
+    while True:
+        wait = max(0.0, under_way[0][0] - time.monotonic()) if under_way else None
+        for ready in select.select([front, *sources], [], [], wait)[0]:
+            datagram, source = ready.recvfrom(DATAGRAM_BYTES_MAX)
+            if ready is front and source not in backs:
+                backs[source] = socket.socket(type=socket.SOCK_DGRAM)
+                backs[source].setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, SOCKET_BUFFER_BYTES)
+                backs[source].bind((target[0], 0))
+                sources[backs[source]] = source
+            via, to = (backs[source], target) if ready is front else (front, sources[ready])
+            under_way.append((time.monotonic() + seconds, via, datagram, to))
+        while under_way and under_way[0][0] <= time.monotonic():
+            _, via, datagram, to = under_way.popleft()
+            carried(via.sendto(datagram, to))

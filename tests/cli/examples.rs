@@ -82,7 +82,7 @@ fn changes_are_printed_and_reads_are_chosen() {
     let first = map.call(&["watch", "w/", "--after", "0", "--limit", "1", "--json"]).code(0).json();
     assert_eq!(first, json!({ "index": version, "event": "put", "key": "w/a", "value": "one\ttwo" }));
     assert!(map.call(&["status"]).text().contains("cluster version 4; the only voter may not fail"));
-    for op in ["add", "transfer", "follow", "lock"] {
+    for op in ["add", "transfer", "follow", "lock", "put-for"] {
         // The exit code depends on whether an operation ended within that second: see tests/timed.
         let measured = map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"]).json();
         assert_eq!((&measured["op"], &measured["errors"]), (&json!(op), &json!(0)), "{measured}");

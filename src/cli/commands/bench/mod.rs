@@ -30,6 +30,8 @@ const LEADER_WAIT: Duration = Duration::from_secs(10);
 const WARM_UP: Duration = Duration::from_secs(1);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
+/// The TTL of `put-for`: no key expires during a usual run.
+const TTL: Duration = Duration::from_secs(3_600);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Op {
@@ -47,6 +49,8 @@ pub(crate) enum Op {
     Follow,
     /// Acquire and release a lock
     Lock,
+    /// Store a value with a TTL of an hour
+    PutFor,
 }
 
 impl Op {
@@ -59,6 +63,7 @@ impl Op {
             Self::Transfer => "transfer",
             Self::Follow => "follow",
             Self::Lock => "lock",
+            Self::PutFor => "put-for",
         }
     }
 }
@@ -229,6 +234,7 @@ impl Client {
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
             Work::Put => self.clerk.put(key, &self.value).await.map(drop),
+            Work::PutFor => self.clerk.put_for(key, &self.value, TTL).await.map(drop),
             Work::Append => self.clerk.append(key, &self.value).await.map(drop),
             Work::Get => self.clerk.get(key).await.map(drop),
             Work::Add(numbers) => numbers.add(key, 1).await.map(drop),

@@ -13,6 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// What one client does.
 pub(super) enum Work {
     Put,
+    PutFor,
     Append,
     Get,
     Add(Clerk),
@@ -32,6 +33,7 @@ impl Work {
         for (number, clerk) in (0..clients).zip(clerks.iter().cycle()) {
             works.push(match op {
                 Op::Put => Self::Put,
+                Op::PutFor => Self::PutFor,
                 Op::Append => Self::Append,
                 Op::Get => Self::Get,
                 Op::Add => Self::Add(clerk.within("bench/numbers/")),
