@@ -15,6 +15,9 @@ use crate::supervise::lock;
 /// Parts up to this size are copied: the copy costs less than a chunk of their own would.
 const COPY_MAX: usize = 4 * 1024;
 
+/// After this many messages that came alone, a writer waits for others only once in as many.
+const GATHER_TRIES: u32 = 16;
+
 /// Limit on the payload of a frame that small messages share.
 pub const PACK_BYTES_MAX: usize = 48 * 1024;
 
@@ -54,6 +57,8 @@ struct State {
     tail: BytesMut,
     /// The kind and the payload so far of a last frame that takes more messages; empty if there is none.
     pack: (u8, BytesMut),
+    /// How many calls of [`SendQueue::gather`] in a row have found no further message.
+    gathered_in_vain: u32,
 }
 
 impl SendQueue {
@@ -155,19 +160,26 @@ impl SendQueue {
         self.take_up_to(usize::MAX).await
     }
 
-    /// As `take`, but first lets the runtime's other tasks run, so that their messages leave in the same packets.
+    /// As `take`, but first lets the runtime's other tasks run, so that their messages leave in the same packets. That
+    /// costs a turn of the runtime and a system call, so it is only tried now and then while it adds nothing.
     pub(crate) async fn gather(&self) -> Vec<Bytes> {
-        loop {
+        let (queued, in_vain) = loop {
             {
                 let mut state = lock(&self.state);
                 state.taken = 0;
                 if state.queued > 0 {
-                    break;
+                    break (state.queued, state.gathered_in_vain);
                 }
             }
             self.ready.notified().await;
+        };
+        if in_vain < GATHER_TRIES || in_vain.is_multiple_of(GATHER_TRIES) {
+            tokio::task::yield_now().await;
         }
-        tokio::task::yield_now().await;
+        {
+            let mut state = lock(&self.state);
+            state.gathered_in_vain = if state.queued > queued { 0 } else { in_vain.wrapping_add(1) };
+        }
         self.take().await
     }
 
@@ -263,6 +275,29 @@ mod tests {
         assert_eq!(chunks[1].as_ptr(), large.as_ptr(), "large parts are not copied");
         let seen: Vec<_> = frames(&chunks).iter().map(|frame| (frame.kind, frame.payload.len())).collect();
         assert_eq!(seen, [(16, 2), (17, 1), (18, COPY_MAX + 2), (19, 0)]);
+    }
+
+    #[tokio::test]
+    async fn a_writer_seldom_yields_for_lone_messages_and_always_for_concurrent_ones() {
+        let queue = open(1 << 20);
+        let yields = |count, has_company: bool| {
+            let yields_once = |_: &u32| {
+                queue.push(16, &[]).unwrap();
+                let mut gather = std::pin::pin!(queue.gather());
+                let mut context = std::task::Context::from_waker(std::task::Waker::noop());
+                let has_yielded = gather.as_mut().poll(&mut context).is_pending();
+                if has_yielded && has_company {
+                    queue.push(16, &[]).unwrap();
+                }
+                assert!(!has_yielded || gather.poll(&mut context).is_ready());
+                has_yielded
+            };
+            (0..count).filter(yields_once).count()
+        };
+        assert_eq!(
+            [yields(16, false), yields(65, false), yields(15, true), yields(50, true)],
+            [16, 5, 0, 50]
+        );
     }
 
     #[tokio::test]

@@ -1,32 +1,63 @@
 //! The timer of a QUIC connection.
 //!
 //! Tokio's own `reset` postpones a timer lazily: the thread still wakes at the old deadline. QUIC postpones a timer with nearly
-//! every packet, and those wake-ups would be a quarter of an idle follower's.
+//! every packet, and those wake-ups would be a quarter of an idle follower's. On a busy connection they are rare, and
+//! it costs more to register a new timer for each packet.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use quinn::AsyncTimer;
 use tokio::time::{Sleep, sleep_until};
 
-/// Wakes its thread only at its latest deadline. Must be created and reset within a runtime.
+/// A connection is busy while this many resets take less than this time. Heartbeats alone cause far fewer.
+const BUSY: (u32, Duration) = (64, Duration::from_millis(100));
+
+/// Wakes its thread only at its latest deadline, unless its connection is busy. Must be created and reset within a runtime.
 #[derive(Debug)]
-pub(crate) struct Timer(Pin<Box<Sleep>>);
+pub(crate) struct Timer {
+    sleep: Pin<Box<Sleep>>,
+    pace: Pace,
+}
+
+/// How often a timer is reset.
+#[derive(Debug)]
+struct Pace {
+    since: Instant,
+    resets: u32,
+    is_busy: bool,
+}
+
+impl Pace {
+    /// Counts a reset. Returns whether the connection is busy.
+    fn count(&mut self, now: impl FnOnce() -> Instant) -> bool {
+        self.resets += 1;
+        if self.resets == BUSY.0 {
+            let now = now();
+            *self = Self { since: now, resets: 0, is_busy: now.duration_since(self.since) < BUSY.1 };
+        }
+        self.is_busy
+    }
+}
 
 impl Timer {
     pub(crate) fn new(deadline: Instant) -> Self {
-        Self(Box::pin(sleep_until(deadline.into())))
+        let pace = Pace { since: Instant::now(), resets: 0, is_busy: false };
+        Self { sleep: Box::pin(sleep_until(deadline.into())), pace }
     }
 }
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
-        self.0.set(sleep_until(deadline.into()));
+        match self.pace.count(Instant::now) {
+            true => self.sleep.as_mut().reset(deadline.into()),
+            false => self.sleep.set(sleep_until(deadline.into())),
+        }
     }
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        Future::poll(self.0.as_mut(), context)
+        Future::poll(self.sleep.as_mut(), context)
     }
 }
 
@@ -35,9 +66,22 @@ mod tests {
     use std::future::poll_fn;
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
-    use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn a_connection_is_busy_only_while_its_resets_come_quickly() {
+        let mut now = Instant::now();
+        let mut pace = Pace { since: now, resets: 0, is_busy: false };
+        let mut busy_after = |gap_us| {
+            let reset = |_| {
+                now += Duration::from_micros(gap_us);
+                pace.count(|| now)
+            };
+            (0..BUSY.0).map(reset).fold(false, |_, is_busy| is_busy)
+        };
+        assert_eq!([10_000, 200, 200, 10_000].map(&mut busy_after), [false, true, true, false]);
+    }
 
     #[test]
     fn a_postponed_timer_wakes_no_thread_at_its_old_deadline() {
