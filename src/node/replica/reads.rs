@@ -91,7 +91,7 @@ impl Replica {
         }
         let (mut cost, mut responses) = (0, Vec::new());
         for answered in 0.. {
-            if answered % PREFETCH_KEYS == 0 {
+            if answered % PREFETCH_KEYS == 0 && self.waiting.readable_keys().nth(1).is_some() {
                 self.map.prefetch_keys(self.waiting.readable_keys());
             }
             let Some(read) = (cost < READS_AT_ONCE).then(|| self.waiting.next_readable()).flatten() else {
