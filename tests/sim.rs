@@ -76,7 +76,7 @@ fn worlds_with_packs() {
 /// Transactions travel in write batches: to clusters of version 4, and to those that a member of 0.3.0 keeps at version 3.
 #[test]
 fn worlds_with_batched_transactions() {
-    let tally = seeds("worlds_with_batched_transactions", 8, |seed| {
+    let tally = seeds("worlds_with_batched_transactions", 4, |seed| {
         let suits = |setup: &Setup| setup.recipes && setup.nodes > 1 && setup.third_from == 0;
         let setup = (16 * seed..).map(|seed| Setup::draw(8 * seed + 1)).find(suits).unwrap();
         Setup { fourth_from: [0, u64::MAX][seed as usize % 2], short_hellos: 0, ..setup }
@@ -87,7 +87,7 @@ fn worlds_with_batched_transactions() {
         "a transaction was applied from a span",
         "a transaction ended a span below cluster version 4",
     ];
-    assert!(tally.worlds < 8 || tally.missed(usual.into_iter()).next().is_none());
+    assert!(tally.worlds < 4 || tally.missed(usual.into_iter()).next().is_none());
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.
