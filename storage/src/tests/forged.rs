@@ -325,7 +325,7 @@ fn a_sealed_node_file_of_another_kind_or_version_is_told_apart() {
         open_model(&fs).map(|log| log.recovered.last)
     };
     assert!(matches!(change(0, b"RAFTNODF"), Err(OpenError::Damaged(_))));
-    assert!(matches!(change(8, &4u32.to_le_bytes()), Err(OpenError::Version { found: 4, supported: 3, .. })));
+    assert!(matches!(change(8, &5u32.to_le_bytes()), Err(OpenError::Version { found: 5, supported: 4, .. })));
 }
 
 #[test]
