@@ -59,3 +59,29 @@ async fn concurrent_writes_share_entries_unless_a_member_is_limited_to_protocol_
     }
     Ok(())
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_transactions_share_entries_unless_a_member_is_limited_to_protocol_3() {
+    for protocol in [3, 4] {
+        let mut nodes = Nodes::prepare(1);
+        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
+        let counter = async |nodes: &Nodes, name: &str| nodes[1].node.metrics().await.unwrap().counters[name];
+        let is_raised = async || counter(&nodes, "raft_cluster_version").await == u64::from(protocol);
+        eventually("the cluster version", is_raised).await;
+        let (clerk, mut sums) = (nodes[1].with_deadline(support::DEADLINE), Vec::new());
+        eventually("a batch of transactions", async || {
+            let add = |clerk: raftmap::Clerk| async move { clerk.add("count", 1).await.unwrap() };
+            let adds: tokio::task::JoinSet<_> = std::iter::repeat_n(clerk.clone(), 200).map(add).collect();
+            sums.extend(adds.join_all().await);
+            counter(&nodes, "node_write_batches").await > 0
+                && (protocol == 3 || counter(&nodes, "node_span_transactions").await > 0)
+        })
+        .await;
+        sums.sort_unstable();
+        assert_eq!(sums, Vec::from_iter(1..=sums.len() as i64));
+        assert!(protocol == 4 || counter(&nodes, "node_span_transactions").await == 0);
+        nodes.crash(1);
+        nodes.spawn_with(1, |options| options.max_protocol(protocol)).await;
+        assert_eq!(nodes[1].add("count", 0).await.unwrap(), sums.len() as i64);
+    }
+}
