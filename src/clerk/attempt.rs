@@ -1,6 +1,9 @@
-//! Optimistic transactions: the reads become the commit's conditions, and a conflict with another writer causes a retry.
+//! Optimistic transactions: the reads become the commit's conditions, and a conflict with another writer causes a retry. The
+//! retry runs in a [turn](super::turn), so that it does not meet the next one.
+//!
+//! The commit checks the reads, so they ask no quorum. An attempt that commits nothing has them confirmed at its end.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -10,13 +13,14 @@ use tokio::time::Instant;
 use super::deadline::Countdown;
 use super::error::{Error, Result};
 use super::write_set::{PushedKey, WriteSet};
-use super::{Clerk, Reads, copy, random};
+use super::{Clerk, Reads, Turn, copy, random};
 use crate::kv::{
-    COUNTED_MAX, Condition, Keys, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction, Versioned,
-    Wanted, WantedKey,
+    COUNTED_MAX, Condition, Keys, PARTS_MAX, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction,
+    Versioned, Wanted, WantedKey,
 };
+use crate::wire::turn::RANGES_MAX;
 
-/// The limit of the exponential backoff between attempts.
+/// The limit of the exponential backoff between attempts that get no turn.
 const PAUSE_MAX: Duration = Duration::from_millis(64);
 
 /// A commit is sent only while at least a fifth of the deadline, or this much, is left.
@@ -32,6 +36,8 @@ pub struct Attempt {
     /// The prefix of this handle's keys.
     prefix: Bytes,
     budget: Budget,
+    /// Each read asks a quorum.
+    confirms_reads: bool,
     notes: Arc<Mutex<Notes>>,
     /// Serializes reads: each read carries the results of all earlier ones as conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
@@ -70,6 +76,12 @@ struct Notes {
     written: WriteSet,
     /// Something that was read has changed since.
     is_stale: bool,
+    /// The keys and ranges of the read that found that out.
+    missed: (Vec<Bytes>, Vec<Keys>),
+    /// The values that came with this attempt's turn, until it reads anything else.
+    granted: BTreeMap<Bytes, Option<Versioned>>,
+    /// No quorum has confirmed the reads.
+    is_unconfirmed: bool,
 }
 
 impl Notes {
@@ -89,6 +101,34 @@ impl Notes {
             .steps()
             .fold(conditions.fold(Transaction::new(), Transaction::when), Transaction::step);
         Some(whole).filter(|_| !self.is_stale)
+    }
+
+    /// Adds what this attempt has read and written to the keys and ranges of the next turn, ahead of those of earlier attempts.
+    fn cover(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
+        let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
+        let mut known = BTreeSet::new();
+        *keys =
+            own.chain(std::mem::take(keys)).filter(|key| known.insert(key.clone())).take(PARTS_MAX).collect();
+        let scanned = self.stretches.iter().filter_map(|condition| match condition {
+            Condition::Count { keys, .. } => Some(keys.clone()),
+            Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
+        });
+        let earlier = std::mem::take(ranges);
+        for range in scanned.chain(self.missed.1.clone()).chain(self.written.ranges()).chain(earlier) {
+            if ranges.len() < RANGES_MAX && !ranges.contains(&range) {
+                ranges.push(range);
+            }
+        }
+    }
+
+    /// Reads the keys from the values that came with the turn, if all are there.
+    fn read_granted(&mut self, keys: &[Bytes]) -> bool {
+        let has_all = keys.iter().all(|key| self.granted.contains_key(key));
+        if has_all {
+            self.read.extend(keys.iter().filter_map(|key| self.granted.remove_entry(key)));
+            self.is_unconfirmed |= !keys.is_empty();
+        }
+        has_all
     }
 
     /// Which of the caller's conditions is the commit's condition number `condition`. `None`: it is that of a read.
@@ -125,7 +165,7 @@ impl Attempt {
     async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
         let _in_turn = self.reads.lock().await;
         let new: Vec<Bytes> = keys.iter().filter(|key| !self.notes().knows(key)).cloned().collect();
-        if !new.is_empty() {
+        if !self.notes().read_granted(&new) {
             let wanted = Wanted::Keys(new.iter().cloned().map(WantedKey).collect());
             match self.select(wanted).await?.1 {
                 Selected::Values(values) => self.notes().read.extend(new.into_iter().zip(values)),
@@ -263,14 +303,46 @@ impl Attempt {
 
     /// Reads on the condition that all earlier reads are still current.
     async fn select(&self, wanted: Wanted) -> Result<(u64, Selected)> {
-        let conditions = self.notes().conditions();
-        let (index, selected) =
-            self.clerk.with_deadline(self.budget.left()?).select(Select { conditions, wanted }).await?;
+        let (clerk, conditions) = (self.clerk.with_deadline(self.budget.left()?), self.notes().conditions());
+        let select = Select { conditions, wanted: wanted.clone() };
+        let read = match self.confirms_reads {
+            true => clerk.select(select).await.map(|read| (read, true)),
+            false => clerk.select_at_leader(select).await,
+        };
+        let mut notes = self.notes();
+        // If the servers do not answer, a confirmation would only hide why.
+        notes.is_unconfirmed &=
+            matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
+        let ((index, selected), is_confirmed) = read?;
+        (notes.is_unconfirmed, notes.granted) = (!is_confirmed, BTreeMap::new());
         if selected == Selected::Unmet {
-            self.notes().is_stale = true;
+            notes.is_stale = true;
+            match wanted {
+                Wanted::Page(scan) => notes.missed.1.push(scan.keys),
+                Wanted::Keys(keys) | Wanted::Ttls(keys) => {
+                    notes.missed.0.extend(keys.into_iter().map(|key| key.0))
+                }
+            }
             return Err(Error::Contended);
         }
         Ok((index, selected))
+    }
+
+    /// Whether a quorum confirms that all reads are current. `false` also if they are too many to ask.
+    async fn confirm(&self) -> Result<bool> {
+        if !self.notes().is_unconfirmed {
+            return Ok(true);
+        }
+        let select = Select { conditions: self.notes().conditions(), wanted: Wanted::Keys(Vec::new()) };
+        let length = self.budget.deadline.length();
+        // The body may have used up the deadline.
+        let clerk =
+            self.clerk.with_deadline(self.budget.deadline.left().max((length / 5).min(COMMIT_MARGIN_MAX)));
+        match clerk.select(select).await {
+            Ok((_, selected)) => Ok(selected != Selected::Unmet),
+            Err(Error::TooLarge(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     fn notes(&self) -> MutexGuard<'_, Notes> {
@@ -281,6 +353,9 @@ impl Attempt {
 impl Clerk {
     /// Runs `body` as an optimistic transaction. Its writes are committed if nothing that it read has changed; otherwise `body`
     /// runs again. The transaction takes effect atomically and exactly once. Other side effects of `body` may repeat.
+    ///
+    /// After a conflict the call waits for its turn on the keys, in order of arrival, and the leader holds back other writes to them
+    /// for up to a second. So contention makes the call slower, and does not make it fail.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -304,12 +379,12 @@ impl Clerk {
     /// # Ok(()) }
     /// ```
     ///
-    /// A body that returns an error writes nothing, and is retried only if one of its reads found a conflict.
+    /// A body that returns an error writes nothing, and is retried only if what it read is out of date.
     ///
     /// # Errors
     /// The errors of `body` and of [`commit`](Self::commit). After [`Error::Unknown`] `body` is not retried, because its writes
     /// may have been applied: see [`resolving`](Self::resolving). [`Error::Unmet`]: see [`Attempt::when`].
-    /// [`Error::Contended`]: every attempt until the deadline had a conflict. [`Error::DeadlineExceeded`]:
+    /// [`Error::Contended`]: the deadline came before the call's turn, or `body` outlasts every turn. [`Error::DeadlineExceeded`]:
     /// the deadline, which covers the whole call including `body`, left no time for the commit.
     pub async fn transact<T, E, F>(&self, mut body: impl FnMut(Attempt) -> F) -> Result<T, E>
     where
@@ -323,36 +398,68 @@ impl Clerk {
         };
         let (clerk, mut pause) =
             (Self { prefix: Bytes::new(), ..self.with_reads(Reads::Newest) }, Duration::from_millis(1));
+        let (mut cover, mut length, mut turn) = ((Vec::new(), Vec::new()), Duration::ZERO, None::<Turn>);
+        let (mut granted, mut confirms_reads) = (BTreeMap::new(), false);
+        let mut bound = clerk.with_one_cluster();
         loop {
-            let (clerk, prefix) = (clerk.with_one_cluster(), self.prefix.clone());
-            let attempt = Attempt { clerk, prefix, budget, notes: Arc::default(), reads: Arc::default() };
+            let (notes, begun) =
+                (Notes { granted: std::mem::take(&mut granted), ..Notes::default() }, Instant::now());
+            let (notes, reads, prefix) = (Arc::new(Mutex::new(notes)), Arc::default(), self.prefix.clone());
+            let attempt = Attempt { clerk: bound.clone(), prefix, budget, confirms_reads, notes, reads };
             let result = body(attempt.clone()).await;
             let transaction = attempt.notes().transaction();
-            if let Some(transaction) = transaction {
-                let value = result?;
-                if transaction.changes_nothing() && attempt.notes().required.is_empty() {
-                    return Ok(value);
-                }
-                let (clerk, sent) = (attempt.clerk.with_deadline(budget.left()?), Instant::now());
-                match clerk.commit(transaction).await? {
-                    Transacted::Done { version, .. } => {
-                        attempt.notes().written.committed(version);
-                        return Ok(value);
-                    }
-                    Transacted::Unmet { condition, current } => {
-                        if let Some(condition) = attempt.notes().required_at(condition) {
-                            return Err(Error::Unmet { condition, current }.into());
+            let has_work = |transaction: &Transaction| {
+                !transaction.changes_nothing() || !attempt.notes().required.is_empty()
+            };
+            match (transaction, result) {
+                (Some(transaction), Ok(value)) if has_work(&transaction) => {
+                    let (clerk, sent) = (bound.with_deadline(budget.left()?), Instant::now());
+                    let transacted = match turn.take() {
+                        Some(turn) => turn.commit(&clerk, transaction).await?,
+                        None => clerk.commit(transaction).await?,
+                    };
+                    match transacted {
+                        Transacted::Done { version, .. } => {
+                            attempt.notes().written.committed(version);
+                            return Ok(value);
+                        }
+                        Transacted::Unmet { condition, current } => {
+                            if let Some(condition) = attempt.notes().required_at(condition) {
+                                return Err(Error::Unmet { condition, current }.into());
+                            }
                         }
                     }
+                    budget.slowest = budget.slowest.max(sent.elapsed());
                 }
-                budget.slowest = budget.slowest.max(sent.elapsed());
+                (Some(_), result) => {
+                    if attempt.confirm().await? {
+                        return result;
+                    }
+                    // Reads that are confirmed as they are made need no turn.
+                    (confirms_reads, turn) = (true, None);
+                    continue;
+                }
+                (None, _) => {}
             }
-            budget.was_contended = true;
-            // Jitter, so that conflicting clients do not all retry at once.
-            let wait = pause.mul_f64((random() % 1_000) as f64 / 1_000.0);
-            tokio::time::sleep(wait.min(budget.left()?)).await;
+            drop(turn);
+            (budget.was_contended, length) = (true, Turn::length_after(length, begun.elapsed()));
+            attempt.notes().cover(&mut cover);
+            bound = clerk.with_one_cluster();
+            turn = match bound.with_deadline(budget.left()?).turn(&cover.0, &cover.1, length).await {
+                Err(Error::NoAnswer { .. }) => return Err(Error::Contended.into()),
+                turn => turn?,
+            };
+            if let Some(turn) = &mut turn {
+                let found =
+                    turn.found.take().into_iter().flatten().map(|found| found.map(|found| found.found));
+                granted = cover.0.iter().cloned().zip(found).collect();
+            } else {
+                // Jitter, so that conflicting clients do not all retry at once.
+                let wait = pause.mul_f64((random() % 1_000) as f64 / 1_000.0);
+                tokio::time::sleep(wait.min(budget.left()?)).await;
+                pause = PAUSE_MAX.min(pause * 2);
+            }
             budget.left()?;
-            pause = PAUSE_MAX.min(pause * 2);
         }
     }
 }

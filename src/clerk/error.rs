@@ -90,8 +90,8 @@ pub enum Error {
     #[doc(alias("Aborted"))]
     #[error("the transaction was aborted: {0}")]
     Undone(Aborted),
-    /// Every attempt of [`Clerk::transact`](crate::Clerk::transact) until the deadline conflicted with other writes. Retry, or
-    /// read fewer keys.
+    /// [`Clerk::transact`](crate::Clerk::transact) had a conflict, and did not commit by its deadline: too many wait for their turn on
+    /// its keys, or its body outlasts a turn. Retry, or read fewer keys.
     #[error("the transaction conflicted with other writes until its deadline: try again, or read fewer keys")]
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a

@@ -18,6 +18,7 @@
 //! | `read_snapshots` | which server holds each read snapshot                            |
 //! | `sessions` | opening and closing the session                                        |
 //! | `answers`  | what a response or a refusal means for its call, and how calls end     |
+//! | `turns`    | a transaction's unconfirmed reads, and its commit in a turn            |
 //! | `voids`    | settles a doubtful write that the leader refuses                       |
 //! | `private`  | what differs for a private map                                         |
 //! | `cluster`  | the client's current cluster, and which calls a cluster change ends    |
@@ -42,6 +43,7 @@ mod search;
 pub mod sequences;
 pub mod servers;
 mod sessions;
+mod turns;
 mod voids;
 mod writes;
 
@@ -481,8 +483,9 @@ impl Machine {
     fn send(&mut self, id: CallId) {
         let Some(body) = self.question(id) else { return };
         let (server, request) = (self.server_for(id), self.draw_request());
+        let (body, is_since_0_4) = self.readable_by(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
-        if body.is_since_0_3() && !self.servers.is_since_0_3(server) {
+        if body.is_since_0_3() && !self.servers.is_since_0_3(server) || body.is_since_0_4() && !is_since_0_4 {
             return self
                 .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })));
         }
@@ -491,6 +494,7 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
         call.sent(request, &body);
+        let body = turns::in_turn(body, call.turn.filter(|_| is_since_0_4));
         self.holders.asked(&call.what, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.

@@ -257,7 +257,7 @@ impl Clerk {
 
 type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 'a>>;
 
-fn check_key_length(longest: usize) -> Result<()> {
+pub(super) fn check_key_length(longest: usize) -> Result<()> {
     match longest > KEY_BYTES_MAX as usize {
         true => Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX })),
         false => Ok(()),

@@ -6,7 +6,8 @@ use bytes::Bytes;
 
 use super::error::{Error, Result};
 use super::machine::{CallId, Machine};
-use super::{Clerk, Pending, unexpected};
+use super::reads::check_key_length;
+use super::{Clerk, Pending, Reads, unexpected};
 use crate::kv::{
     Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
     Wanted, WantedKey, pushed_key,
@@ -83,7 +84,7 @@ impl Clerk {
         if self.is_private() { transaction.of_lease() } else { transaction }
     }
 
-    async fn commit_by(
+    pub(super) async fn commit_by(
         &self,
         begin: impl FnOnce(&mut Machine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
@@ -147,14 +148,40 @@ impl Clerk {
 
     /// A conditional read. Also returns the log index of the state that was read.
     pub(super) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
+        self.check_select(&select)?;
+        selected(self.read(Query::Select(select), self.reads).await?)
+    }
+
+    /// As [`select`](Self::select) from the leader's state, on a handle without a prefix. Also returns whether the read is
+    /// linearizable: it is only if that costs nothing.
+    pub(super) async fn select_at_leader(&self, select: Select) -> Result<((u64, Selected), bool)> {
+        self.check_select(&select)?;
+        let query = Query::Select(select);
+        check_key_length(query.longest_key())?;
+        tokio::task::coop::consume_budget().await;
+        match self.read_lent(Reads::Newest, |loan| loan.lent.answer(&query, || loan.since.elapsed())) {
+            Some(answer) => Ok((selected(answer)?, true)),
+            None if self.is_private() => Ok((selected(self.read(query, Reads::Newest).await?)?, true)),
+            None => {
+                let answer =
+                    self.call(|machine, now, deadline| machine.read_at_leader(now, deadline, query)).await?;
+                Ok((selected(answer)?, false))
+            }
+        }
+    }
+
+    fn check_select(&self, select: &Select) -> Result<()> {
         let keys = select.wanted.keys().len();
         let bytes = select.memory() + (keys + 2 * select.conditions.len()) * self.prefix.len();
-        check_read_size(keys.max(select.conditions.len()), bytes)?;
-        match self.read(Query::Select(select), self.reads).await? {
-            Answer::Selected { selected: Selected::TooLong, .. } => Err(values_too_long()),
-            Answer::Selected { index, selected } => Ok((index.0, selected)),
-            other => Err(unexpected(&other)),
-        }
+        check_read_size(keys.max(select.conditions.len()), bytes)
+    }
+}
+
+fn selected(answer: Answer) -> Result<(u64, Selected)> {
+    match answer {
+        Answer::Selected { selected: Selected::TooLong, .. } => Err(values_too_long()),
+        Answer::Selected { index, selected } => Ok((index.0, selected)),
+        other => Err(unexpected(&other)),
     }
 }
 

@@ -415,6 +415,8 @@ impl World {
             | Ask::ClusterInfo
             | Ask::Quota
             | Ask::Addresses
+            | Ask::ReadAtLeader { .. }
+            | Ask::Turn(_)
             | Ask::WriteBatch(_)
             | Ask::Init(_)
             | Ask::Image { .. }

@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use super::error::{Error, Result};
-use crate::kv::{Aborted, Step, Versioned, pushed_key, sum};
+use crate::kv::{Aborted, Keys, Step, Versioned, pushed_key, pushed_under, sum};
 
 /// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
 #[derive(Debug, Default)]
@@ -67,6 +67,15 @@ impl WriteSet {
     /// The keys that have steps of their own.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.on_keys.keys()
+    }
+
+    /// The ranges that it clears or pushes into.
+    pub(super) fn ranges(&self) -> impl Iterator<Item = Keys> {
+        self.on_ranges.iter().filter_map(|step| match step {
+            Step::Clear { keys } => Some(keys.clone()),
+            Step::Insert { prefix, .. } => Some(pushed_under(prefix)),
+            _ => None,
+        })
     }
 
     /// Whether the new value of `key` does not depend on the stored one.

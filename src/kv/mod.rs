@@ -58,6 +58,6 @@ pub use self::transaction::{
     AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
     TransactionError,
 };
-pub(crate) use self::transaction::{pushed_key, sum};
+pub(crate) use self::transaction::{pushed_key, pushed_under, sum};
 pub(crate) use self::write::{Change, Verb};
 pub use crate::codec::CodecError;

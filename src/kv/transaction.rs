@@ -510,6 +510,11 @@ pub(crate) fn pushed_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
     [prefix, format!("{version:016x}{step:03x}").as_bytes()].concat().into()
 }
 
+/// A range with the keys that pushes under `prefix` create, as long as log indexes are below 2^52.
+pub(crate) fn pushed_under(prefix: &[u8]) -> Keys {
+    Keys::prefix([prefix, b"000"].concat())
+}
+
 /// The result of an add step on a key that holds `value`.
 pub(crate) fn sum(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
     let text = std::str::from_utf8(value.unwrap_or(b"0")).map_err(|_| AbortReason::NoNumber)?;

@@ -27,6 +27,7 @@ mod snapshots;
 mod spans;
 mod stages;
 mod status;
+mod turns;
 mod watches;
 mod writes;
 
@@ -57,6 +58,7 @@ use self::snapshots::SnapshotState;
 use self::spans::OpenSpan;
 use self::stages::Stages;
 use self::status::Counts;
+use self::turns::Turns;
 use self::watches::Watches;
 pub use super::host::{Arrived, Asker, ClientId, Compact, Durable, Host, Input, Job, Timed};
 use super::log::evicted::{Evicted, Unreadable};
@@ -112,6 +114,7 @@ pub struct Replica {
     rounds: Rounds,
     span: OpenSpan,
     waiting: Waiting,
+    turns: Turns,
     watches: Watches,
     read_snapshots: ReadSnapshots,
     /// `Some` while the map is lent.
@@ -157,6 +160,8 @@ struct DiskStats {
 pub struct Held {
     /// Requests of clients that wait for the log.
     pub waiting: usize,
+    /// Turns, and the writes that they hold back.
+    pub turns: usize,
     /// Snapshots that arrived and were neither installed nor discarded.
     pub arrived: usize,
 }
@@ -202,6 +207,7 @@ impl Replica {
             rounds: Rounds::default(),
             span: OpenSpan::default(),
             waiting: Waiting::new(config.waiting_max),
+            turns: Turns::default(),
             config,
             expiry,
             private_time: None,
@@ -284,6 +290,7 @@ impl Replica {
                 for Asker { client, id } in self.rounds.take().iter().flat_map(Queued::askers) {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
+                self.refuse_turns(&Refusal::Stopping, host);
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
                 self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
                 self.member_requests.refuse_all(&Refusal::Stopping, host);
@@ -486,6 +493,7 @@ impl Replica {
         self.leaving = self.leaving.map(Leaving::tick);
         self.follow_clocks(now, host);
         self.expire(now);
+        self.tend_turns(now, host);
     }
 
     // ---- Leadership ----
@@ -508,6 +516,7 @@ impl Replica {
         } else if was_leader {
             // Our entries may still commit under the next leader, so their outcome is unknown.
             self.waiting.fail_all(&Refusal::Lost, &self.not_leader(), host);
+            self.refuse_turns(&self.not_leader(), host);
         }
         if state.leader.is_some() {
             self.offer_arrived();
@@ -525,7 +534,11 @@ impl Replica {
 
     /// How many requests and snapshots this replica holds. None is held forever.
     pub fn held(&self) -> Held {
-        Held { waiting: self.waiting.count() + self.rounds.waiting(), arrived: self.arrived.len() }
+        Held {
+            waiting: self.waiting.count() + self.rounds.waiting(),
+            turns: self.turns.count(),
+            arrived: self.arrived.len(),
+        }
     }
 
     /// How often a member reported less than it had acknowledged to this leader, and the latest case.

@@ -40,6 +40,7 @@ mod quota;
 mod rounds;
 mod snapshots;
 mod tolerance;
+mod turns;
 
 const CLIENT: ClientId = ClientId(1);
 const OWNER: Owner = Owner([1; 16]);

@@ -15,6 +15,7 @@ use super::addresses::Addresses;
 use super::cluster::{ClusterInfo, Init};
 use super::members::{Members, NodeInfo};
 use super::quota::{Quota, QuotaSource};
+use super::turn::TurnRequest;
 pub use super::welcome::{ClientHello, NodeCluster, ServerHello, ServerTiming, Welcome};
 use crate::codec::{self, named_numbers, octets, text};
 pub use crate::kv::Aborted;
@@ -70,7 +71,11 @@ impl Request {
         64 + match &self.body {
             Ask::Write(Write { command, .. }) => command.key().len() + command.value_len(),
             Ask::WriteBatch(batch) => batch.bytes(),
-            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => query.memory(),
+            Ask::Read(query)
+            | Ask::Stale(query)
+            | Ask::ReadAt { query, .. }
+            | Ask::ReadAtLeader { query, .. } => query.memory(),
+            Ask::Turn(request) => request.memory(),
             Ask::Transact(Transact { transaction, .. }) => transaction.memory(),
             Ask::Open
             | Ask::Close { .. }
@@ -150,9 +155,23 @@ pub enum Ask {
     WriteBatch(WriteBatch),
     /// This node's [`Addresses`]. Only for a node whose metrics have [`WRONG_ADDRESSES`](super::addresses::WRONG_ADDRESSES).
     Addresses,
+    /// A read of the leader's applied state, which no quorum confirms: a deposed leader may answer it.
+    ReadAtLeader {
+        /// A leader that has not applied this index treats it as [`Ask::Read`].
+        at_least: Index,
+        /// The query.
+        query: Query,
+    },
+    /// Takes or ends a turn on some keys.
+    Turn(Box<TurnRequest>),
 }
 
 impl Ask {
+    /// Whether servers of version 0.3.0 and earlier cannot read it.
+    pub fn is_since_0_4(&self) -> bool {
+        matches!(self, Self::ReadAtLeader { .. } | Self::Turn(_))
+    }
+
     /// Whether servers of version 0.2.0 and earlier cannot read it.
     pub fn is_since_0_3(&self) -> bool {
         if let Self::Read(query) | Self::Stale(query) | Self::ReadAt { query, .. } = self {
@@ -396,6 +415,8 @@ pub enum Answer {
         #[serde(deserialize_with = "codec::at_most::<BATCH_WRITES_MAX, _, _>")]
         Vec<(Index, Result<Transacted, Aborted>)>,
     ),
+    /// The turn has not begun yet: ask again.
+    Queued,
 }
 
 impl Answer {
@@ -424,6 +445,7 @@ impl Answer {
             | Self::ClusterInfo(_)
             | Self::Quota(_)
             | Self::Addresses(_)
+            | Self::Queued
             | Self::Granted => None,
         }
     }

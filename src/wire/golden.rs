@@ -250,6 +250,24 @@ fn write_batches() {
 }
 
 #[test]
+fn turns() {
+    use super::turn::{Cover, Ticket, TurnRequest};
+    use crate::kv::{Keys, Transact, Transaction, WantedKey};
+
+    let (ticket, turn) = (Ticket(9), |request: TurnRequest| Ask::Turn(request.into()));
+    let cover = Cover { keys: vec![WantedKey("k".into())], ranges: vec![Keys::prefix("p")] };
+    let id = crate::kv::RequestId { session: crate::kv::SessionId(1), sequence: 2, acked_below: 2 };
+    check_request(Ask::ReadAtLeader { at_least: Index(7), query: Query::Len }, "05140702");
+    check_request(turn(TurnRequest::Take { ticket, cover, length_ms: 100 }), "0515000901016b0100017064");
+    check_request(
+        turn(TurnRequest::Commit { ticket, transact: Transact { id, transaction: Transaction::new() } }),
+        "051501090102020000",
+    );
+    check_request(turn(TurnRequest::End(ticket)), "05150209");
+    check_response(Ok(Answer::Queued), "050017");
+}
+
+#[test]
 fn addresses() {
     use super::addresses::{AddressFault, Addresses, WrongAddress};
 

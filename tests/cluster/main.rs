@@ -22,6 +22,7 @@
 
 mod blocking;
 mod cluster_id;
+mod contention;
 mod embedded;
 mod faults;
 mod init;

@@ -14,6 +14,7 @@ use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, Query};
 use crate::wire::members::AdminRequest;
+use crate::wire::turn::{self, Ticket, TurnRequest};
 
 #[derive(Debug)]
 pub(super) enum What {
@@ -39,7 +40,7 @@ pub(super) enum What {
         behind: Vec<ServerId>,
     },
     Close(Option<SessionId>),
-    /// An idempotent request about the cluster rather than the map.
+    /// Any other idempotent request to the leader.
     NodeInfo(Ask),
 }
 
@@ -53,8 +54,13 @@ pub(super) enum First {
 impl What {
     /// How long a server may hold back its response: the wait of a long poll.
     pub(super) fn wait(&self) -> Duration {
-        let Self::ReadAt { query: Query::WatchRequest(watch), .. } = self else { return Duration::ZERO };
-        Duration::from_millis(watch.wait_ms.into())
+        match self {
+            Self::ReadAt { query: Query::WatchRequest(watch), .. } => {
+                Duration::from_millis(watch.wait_ms.into())
+            }
+            Self::NodeInfo(Ask::Turn(request)) if matches!(**request, TurnRequest::Take { .. }) => turn::POLL,
+            _ => Duration::ZERO,
+        }
     }
 }
 
@@ -100,6 +106,8 @@ pub(super) struct Call {
     pub(super) renumbered: bool,
     /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
     pub(super) is_bound: bool,
+    /// The turn that this transaction ends.
+    pub(super) turn: Option<Ticket>,
     /// The call goes ahead of all other blocked calls.
     is_urgent: bool,
 }
@@ -118,6 +126,7 @@ impl Call {
             outcome: None,
             renumbered: false,
             is_bound: false,
+            turn: None,
             is_urgent: false,
         }
     }

@@ -248,7 +248,11 @@ impl Machine {
 
 /// Turns a read into a quorum-confirmed read, which no leader serves before it has reported its cluster id.
 pub(super) fn confirmed(ask: Ask) -> Ask {
-    if let Ask::Stale(query) | Ask::ReadAt { query, .. } = ask { Ask::Read(query) } else { ask }
+    if let Ask::Stale(query) | Ask::ReadAt { query, .. } | Ask::ReadAtLeader { query, .. } = ask {
+        Ask::Read(query)
+    } else {
+        ask
+    }
 }
 
 /// Whether a write may depend on versions that were read in the old cluster.

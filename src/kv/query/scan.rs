@@ -135,7 +135,7 @@ impl Keys {
     }
 
     /// The total length of the bounds.
-    pub(in crate::kv) fn length(&self) -> usize {
+    pub(crate) fn length(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
             Self::Range { start, end } => start.len() + end.as_ref().map_or(0, Bytes::len),

@@ -8,6 +8,7 @@ use raftmap_storage::types::NodeId;
 use crate::kv::{Condition, KEY_BYTES_MAX, Keys, Operation, Step, Transaction, Wanted};
 use crate::raft::membership::request::AdminRequest;
 use crate::wire::client::{Ask, Query, Refusal};
+use crate::wire::turn::TurnRequest;
 
 /// What one certificate allows.
 #[derive(Debug)]
@@ -55,9 +56,11 @@ impl Permissions {
             Ask::Transact(transact) => {
                 limited.map_or(Ok(()), |limited| limited.transaction(&transact.transaction))
             }
-            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => {
-                limited.map_or(Ok(()), |limited| limited.query(query))
-            }
+            Ask::Turn(request) => limited.map_or(Ok(()), |limited| limited.turn(request)),
+            Ask::Read(query)
+            | Ask::Stale(query)
+            | Ask::ReadAt { query, .. }
+            | Ask::ReadAtLeader { query, .. } => limited.map_or(Ok(()), |limited| limited.query(query)),
             // A digest would confirm a guess of the other keys.
             Ask::Digest => limited.map_or(Ok(()), |limited| limited.range(&Keys::prefix(""), Access::Read)),
             Ask::Open
@@ -119,6 +122,18 @@ impl Limited<'_> {
     fn transaction(self, transaction: &Transaction) -> Result<(), Refusal> {
         let (conditions, steps) = transaction.parts();
         self.conditions(conditions).and_then(|()| steps.iter().try_for_each(|step| self.step(step)))
+    }
+
+    /// A turn delays the writers of its keys, so only a writer may take one.
+    fn turn(self, request: &TurnRequest) -> Result<(), Refusal> {
+        match request {
+            TurnRequest::Take { cover, .. } => {
+                cover.keys.iter().try_for_each(|key| self.key(&key.0, Access::Write))?;
+                cover.ranges.iter().try_for_each(|range| self.range(range, Access::Write))
+            }
+            TurnRequest::Commit { transact, .. } => self.transaction(&transact.transaction),
+            TurnRequest::End(_) => Ok(()),
+        }
     }
 
     fn conditions(self, conditions: &[Condition]) -> Result<(), Refusal> {

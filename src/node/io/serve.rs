@@ -192,6 +192,7 @@ fn may_be_asked_again(response: &Response) -> bool {
             | Answer::ClusterInfo(_)
             | Answer::Quota(_)
             | Answer::Addresses(_)
+            | Answer::Queued
             | Answer::Granted,
         )
         | Err(_) => false,

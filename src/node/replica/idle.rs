@@ -15,6 +15,7 @@ impl Replica {
     /// The number of ticks until one does something, at least 1. `u32::MAX`: none will before the next input.
     pub fn acts_in(&self) -> u32 {
         let is_quiet = self.held().waiting == 0
+            && self.turns.count() == 0
             && self.leaving.is_none()
             && self.cleanup.is_none()
             && !self.membership.is_busy()

@@ -56,6 +56,18 @@ impl Replica {
         }
     }
 
+    /// A leader that has applied an entry of its term has every write that it or an earlier leader has acknowledged.
+    pub(super) fn read_at_leader(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl Host) {
+        let applied = self.map.applied();
+        let is_current =
+            self.soft.role == RoleKind::Leader && applied.term == self.soft.term && applied.index >= at_least;
+        let serves = self.membership.not_serving(&self.raft).is_none() && !self.awaits_cleanup();
+        match is_current && serves && !self.waiting.is_full_of_reads() {
+            true => self.waiting.read_as_it_is(read),
+            false => self.queue_read(read, host),
+        }
+    }
+
     /// Whether this node's map belongs to a cluster: its log is not empty, `init` is not still in progress, and it is
     /// not a restored copy that may yet give way.
     pub(super) fn has_cluster(&self) -> bool {
@@ -102,6 +114,7 @@ impl Replica {
         // Every `advance` ends here. Before the responses, so that a new read snapshot is lent when its client learns of it.
         self.lend(host);
         host.reply_all(responses);
+        self.grant_turns(now, host);
         // Watches have their own budget, so that neither they nor reads starve the other.
         let (mut cost, is_leader) = (0, self.soft.role == RoleKind::Leader);
         let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };

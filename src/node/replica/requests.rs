@@ -19,10 +19,22 @@ impl Replica {
         request: Request,
         host: &mut impl Host,
     ) {
+        self.counts.asked(&request.body);
+        self.admit(now, client, owner, request, host);
+    }
+
+    /// Handles a request that no turn holds back.
+    pub(super) fn dispatch(
+        &mut self,
+        now: Duration,
+        client: ClientId,
+        owner: Owner,
+        request: Request,
+        host: &mut impl Host,
+    ) {
         let (id, bytes) = (request.id, request.approximate_len());
         let read = |query| ReadWaiter { client, id, query, arrived: now };
         let is_batched = matches!(request.body, Ask::WriteBatch(_));
-        self.counts.asked(&request.body);
         let writes = match request.body {
             // Without a cluster this node would report an empty map, and does not know the cluster's limits.
             Ask::Write(_) | Ask::Transact(_) | Ask::Stale(_) | Ask::Image { .. } if !self.has_cluster() => {
@@ -39,7 +51,10 @@ impl Replica {
                 }
                 Writes::Batch(owner, WriteBatch::of_one(&transact))
             }
-            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. }
+            Ask::Read(query)
+            | Ask::Stale(query)
+            | Ask::ReadAt { query, .. }
+            | Ask::ReadAtLeader { query, .. }
                 if query.longest_key() > KEY_BYTES_MAX as usize =>
             {
                 let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG);
@@ -48,6 +63,10 @@ impl Replica {
             Ask::Read(query) => return self.queue_read(read(query), host),
             Ask::ReadAt { at_least, query } => {
                 return self.read_at(at_least, read(query), host);
+            }
+            Ask::ReadAtLeader { at_least, query } => return self.read_at_leader(at_least, read(query), host),
+            Ask::Turn(request) => {
+                return self.ask_about_turn(now, Asker { client, id }, owner, *request, host);
             }
             Ask::Stale(_) if self.waiting.is_full_of_reads() => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });

@@ -6,6 +6,7 @@ use crate::wire::addresses::WRONG_ADDRESSES;
 use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
+use crate::wire::turn::TurnRequest;
 
 /// What has happened since the start, for metrics only.
 #[derive(Debug, Default)]
@@ -14,6 +15,8 @@ pub(super) struct Counts {
     pub(super) snapshots_written: u64,
     /// Transactions that were applied from spans.
     pub(super) span_transactions: u64,
+    /// Transactions that were proposed within their turn.
+    pub(super) turn_commits: u64,
     writes: u64,
     write_batches: u64,
     transactions: u64,
@@ -32,7 +35,11 @@ impl Counts {
                 &mut self.write_batches
             }
             Ask::Transact(_) => &mut self.transactions,
-            Ask::Read(query) | Ask::Stale(query) | Ask::ReadAt { query, .. } => match query {
+            Ask::Turn(request) if matches!(**request, TurnRequest::Commit { .. }) => &mut self.transactions,
+            Ask::Read(query)
+            | Ask::Stale(query)
+            | Ask::ReadAt { query, .. }
+            | Ask::ReadAtLeader { query, .. } => match query {
                 Query::WatchRequest(_) | Query::Entry { .. } => &mut self.watches,
                 Query::Get { .. } | Query::Scan(_) | Query::Len | Query::Select(_) | Query::Snapshot(_) => {
                     &mut self.reads
@@ -106,6 +113,7 @@ impl Replica {
             ("node_snapshots_written", self.counts.snapshots_written),
             ("node_write_batches", self.counts.write_batches),
             ("node_span_transactions", self.counts.span_transactions),
+            ("node_turn_commits", self.counts.turn_commits),
             ("node_asked_write", self.counts.writes),
             ("node_asked_transaction", self.counts.transactions),
             ("node_asked_read", self.counts.reads + host.lent_reads()),

@@ -1,0 +1,47 @@
+//! The requests of a transaction that reads: reads that no quorum confirms, and the commit that ends a turn. A server of version
+//! 0.3.0 or earlier gets the plain ones.
+
+use std::time::Duration;
+
+use super::calls::{Call, Change, What};
+use super::{CallId, Machine, ServerId};
+use crate::kv::Transaction;
+use crate::wire::client::{Ask, Query};
+use crate::wire::turn::{Ticket, TurnRequest};
+
+impl Machine {
+    /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
+    pub fn read_at_leader(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
+        self.ask(now, deadline, Ask::ReadAtLeader { at_least: self.seen, query })
+    }
+
+    /// Starts a transaction that ends this turn. Others wait for it, so it gets the next free sequence number.
+    pub fn transact_in_turn(
+        &mut self,
+        now: Duration,
+        deadline: Duration,
+        transaction: Transaction,
+        turn: Option<Ticket>,
+    ) -> CallId {
+        let mut call =
+            Call::new(What::Write { number: None, change: Change::Transaction(transaction) }, deadline)
+                .urgent();
+        call.turn = turn;
+        self.insert(now, call)
+    }
+
+    /// The form of a read that `server` can answer, and whether that server has turns.
+    pub(super) fn readable_by(&self, server: ServerId, ask: Ask) -> (Ask, bool) {
+        match (ask, self.servers.is_since_0_4(server)) {
+            (Ask::ReadAtLeader { query, .. }, false) => (Ask::Read(query), false),
+            other => other,
+        }
+    }
+}
+
+pub(super) fn in_turn(ask: Ask, turn: Option<Ticket>) -> Ask {
+    match (ask, turn) {
+        (Ask::Transact(transact), Some(ticket)) => Ask::Turn(TurnRequest::Commit { ticket, transact }.into()),
+        (ask, _) => ask,
+    }
+}

@@ -1,0 +1,100 @@
+//! A transaction's turn on its keys: after a conflict, the leader holds back other writes to them until the commit.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use super::deadline::Countdown;
+use super::error::{Error, Result};
+use super::{Clerk, random, unexpected};
+use crate::kv::{Keys, PARTS_MAX, Prefixed, Selected, Transacted, Transaction, WantedKey, WithTtl};
+use crate::wire::client::{Answer, Ask};
+use crate::wire::turn::{Cover, LENGTHS, RANGES_MAX, Ticket, TurnRequest};
+
+/// The most bytes of keys in a turn. A transaction with more gets a turn on its first ones.
+const COVER_BYTES_MAX: usize = 256 << 10;
+
+/// A turn that has begun. Dropping it ends it.
+#[derive(Debug)]
+pub struct Turn {
+    clerk: Clerk,
+    /// `None` once the commit ends the turn.
+    ticket: Option<Ticket>,
+    /// The values of its keys, as the leader has applied them: no quorum has confirmed that. `None` if they are too many.
+    pub found: Option<Vec<Option<WithTtl>>>,
+}
+
+impl Turn {
+    /// The length of the turn after a conflict: twice the longer of the last turn and the attempt.
+    pub fn length_after(last: Duration, attempt: Duration) -> Duration {
+        last.max(attempt).saturating_mul(2).clamp(LENGTHS.0, LENGTHS.1)
+    }
+
+    /// As [`Clerk::commit`] on `clerk`, ahead of the writes that were held back.
+    pub async fn commit(mut self, clerk: &Clerk, transaction: Transaction) -> Result<Transacted> {
+        clerk
+            .commit_by(
+                |machine, now, deadline, transaction| {
+                    machine.transact_in_turn(now, deadline, transaction, self.ticket.take())
+                },
+                transaction,
+            )
+            .await
+    }
+}
+
+impl Drop for Turn {
+    /// Sends the request without waiting. If it is lost, the turn runs out.
+    fn drop(&mut self) {
+        if let Some(end) = self.ticket.map(|ticket| Ask::Turn(TurnRequest::End(ticket).into())) {
+            let clerk = self.clerk.with_own_deadline(LENGTHS.1);
+            let _unawaited = clerk.begin(|machine, now, deadline| machine.ask(now, deadline, end));
+        }
+    }
+}
+
+impl Clerk {
+    /// Waits for a turn of this length on these keys and ranges. `None`: there is none to be had, because the leader is of
+    /// version 0.3.0 or earlier, or this client may not write them all.
+    #[doc(hidden)]
+    pub async fn turn(&self, keys: &[Bytes], ranges: &[Keys], length: Duration) -> Result<Option<Turn>> {
+        let (cover, ticket, end) =
+            (self.cover(keys, ranges), Ticket(random()), Countdown::start(self.deadline));
+        let (is_whole, length_ms) =
+            (cover.keys.len() == keys.len(), length.min(LENGTHS.1).as_millis() as u32);
+        let take = Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into());
+        let mut turn = Turn { clerk: self.clone(), ticket: Some(ticket), found: None };
+        loop {
+            let clerk = self.with_deadline(end.left());
+            match clerk.call(|machine, now, deadline| machine.ask(now, deadline, take.clone())).await {
+                Ok(Answer::Queued) => {}
+                Ok(Answer::Selected { selected, .. }) => {
+                    if let Selected::Ttls(found) = selected {
+                        turn.found = Some(found).filter(|found| is_whole && found.len() == keys.len());
+                    }
+                    return Ok(Some(turn));
+                }
+                Ok(other) => return Err(unexpected(&other)),
+                Err(Error::Unsupported(_) | Error::PermissionDenied { .. }) => {
+                    turn.ticket = None;
+                    return Ok(None);
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    fn cover(&self, keys: &[Bytes], ranges: &[Keys]) -> Cover {
+        let mut cover = Cover {
+            keys: keys.iter().take(PARTS_MAX).cloned().map(WantedKey).collect(),
+            ranges: ranges.iter().take(RANGES_MAX).cloned().collect(),
+        };
+        cover.keys.iter_mut().for_each(|key| key.0.put_behind(&self.prefix));
+        cover.ranges.iter_mut().for_each(|range| range.put_behind(&self.prefix));
+        while cover.memory() > COVER_BYTES_MAX {
+            cover.keys.truncate(cover.keys.len() / 2);
+            cover.ranges.truncate(cover.ranges.len() / 2);
+        }
+        cover
+    }
+}

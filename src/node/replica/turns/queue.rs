@@ -1,0 +1,284 @@
+//! The order of turns and of the writes that they hold back.
+
+use std::collections::BTreeSet;
+use std::ops::Bound;
+use std::time::Duration;
+
+use bytes::Bytes;
+use raftmap_storage::types::Index;
+
+use crate::kv::{Keys, Owner, WantedKey};
+use crate::node::host::{Asker, ClientId};
+use crate::wire::client::{Refusal, Request};
+use crate::wire::turn::{Cover, LENGTHS, POLL, Ticket};
+
+/// The most turns, waiting ones included, and the most bytes of their keys. Each event looks at them all.
+const TURNS_MAX: (usize, usize) = (1_024, 1 << 20);
+/// The most ranges of all turns. Each write during a turn is compared with them.
+const RANGES_MAX: usize = 256;
+/// The most writes that are held back, and their bytes.
+const WRITES_MAX: (usize, usize) = (8_192, 32 << 20);
+/// How long a client keeps its place without asking again. Meanwhile it is passed over.
+const ABSENCE_MAX: Duration = Duration::from_secs(1);
+/// How long a turn waits for the writes before it. On a full disk they might never be applied.
+const SETTLING_MAX: Duration = Duration::from_secs(1);
+
+/// Keys and ranges of keys.
+#[derive(Clone, Debug, Default)]
+pub(super) struct KeySet {
+    keys: BTreeSet<Bytes>,
+    ranges: Vec<Keys>,
+}
+
+impl KeySet {
+    pub(super) fn add_key(&mut self, key: Bytes) {
+        self.keys.insert(key);
+    }
+
+    pub(super) fn add_range(&mut self, range: Keys) {
+        self.ranges.push(range);
+    }
+
+    fn add(&mut self, other: &Self) {
+        self.keys.extend(other.keys.iter().cloned());
+        // Many writes may push under one prefix. Beyond the limit, only fairness suffers.
+        for range in &other.ranges {
+            if self.ranges.len() < 2 * RANGES_MAX && !self.ranges.contains(range) {
+                self.ranges.push(range.clone());
+            }
+        }
+    }
+
+    fn has_key_in(&self, range: &Keys) -> bool {
+        let mut from_first = self.keys.range::<[u8], _>((Bound::Included(range.first()), Bound::Unbounded));
+        from_first.next().is_some_and(|key| range.contains(key))
+    }
+
+    fn overlaps(&self, other: &Self) -> bool {
+        let overlap =
+            |ours: &Keys, theirs: &Keys| ours.contains(theirs.first()) || theirs.contains(ours.first());
+        other.keys.iter().any(|key| self.keys.contains(key))
+            || self.ranges.iter().any(|ours| other.has_key_in(ours))
+            || other
+                .ranges
+                .iter()
+                .any(|theirs| self.has_key_in(theirs) || self.ranges.iter().any(|ours| overlap(ours, theirs)))
+    }
+}
+
+/// A write that waits for the end of a turn.
+#[derive(Debug)]
+pub(super) struct HeldWrite {
+    pub(super) client: ClientId,
+    pub(super) owner: Owner,
+    pub(super) request: Request,
+    pub(super) keys: KeySet,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// It waits for earlier turns or writes.
+    Queued,
+    /// Its keys are its own, and the writes that were proposed before are not all applied: those up to this index, once it is known.
+    Settling { through: Option<Index>, until: Duration },
+    /// Its client has been told.
+    Begun { until: Duration },
+}
+
+#[derive(Debug)]
+struct Turn {
+    name: (Owner, Ticket),
+    /// Its place in the order of arrival.
+    arrival: u64,
+    keys: KeySet,
+    /// The keys whose values its client gets, in the client's order.
+    wanted: Vec<WantedKey>,
+    bytes: usize,
+    length: Duration,
+    state: State,
+    /// The request that waits for a response.
+    poll: Option<Asker>,
+    asked_at: Duration,
+}
+
+/// All turns of a leader.
+#[derive(Debug, Default)]
+pub(in crate::node::replica) struct Turns {
+    /// In order of arrival.
+    turns: Vec<Turn>,
+    /// The same, each with its place.
+    writes: Vec<(u64, HeldWrite)>,
+    write_bytes: usize,
+    arrivals: u64,
+    /// The keys of the turns that are not queued.
+    covered: KeySet,
+    /// A turn has ended since the writes were last looked at.
+    may_release: bool,
+    /// Something has changed since the queued turns were last looked at.
+    may_claim: bool,
+}
+
+impl Turns {
+    /// The number of turns and of writes that are held back.
+    pub(in crate::node::replica) fn count(&self) -> usize {
+        self.turns.len() + self.writes.len()
+    }
+
+    pub(super) fn covers_nothing(&self) -> bool {
+        self.covered.keys.is_empty() && self.covered.ranges.is_empty()
+    }
+
+    pub(super) fn covers(&self, keys: &KeySet) -> bool {
+        self.covered.overlaps(keys)
+    }
+
+    /// Queues a turn, or renews the request for one. Returns the request that this one replaces.
+    pub(super) fn take(
+        &mut self,
+        now: Duration,
+        asker: Asker,
+        name: (Owner, Ticket),
+        cover: Cover,
+        length: Duration,
+    ) -> Result<Option<Asker>, Refusal> {
+        self.may_claim = true;
+        if let Some(turn) = self.turns.iter_mut().find(|turn| turn.name == name) {
+            turn.asked_at = now;
+            return Ok(turn.poll.replace(asker));
+        }
+        let bytes = cover.memory();
+        let (all_bytes, ranges) = (self.turns.iter())
+            .fold((bytes, cover.ranges.len()), |(bytes, ranges), turn| {
+                (bytes + turn.bytes, ranges + turn.keys.ranges.len())
+            });
+        if self.turns.len() >= TURNS_MAX.0 || all_bytes > TURNS_MAX.1 || ranges > RANGES_MAX {
+            return Err(Refusal::Busy);
+        }
+        self.arrivals += 1;
+        self.turns.push(Turn {
+            name,
+            arrival: self.arrivals,
+            keys: KeySet { keys: cover.keys.iter().map(|key| key.0.clone()).collect(), ranges: cover.ranges },
+            wanted: cover.keys,
+            bytes,
+            length: length.clamp(LENGTHS.0, LENGTHS.1),
+            state: State::Queued,
+            poll: Some(asker),
+            asked_at: now,
+        });
+        Ok(None)
+    }
+
+    /// Removes a turn. Returns whether it had begun, and its waiting request.
+    pub(super) fn end(&mut self, name: (Owner, Ticket)) -> (bool, Option<Asker>) {
+        let Some(at) = self.turns.iter().position(|turn| turn.name == name) else { return (false, None) };
+        let turn = self.turns.remove(at);
+        self.uncover();
+        (matches!(turn.state, State::Begun { .. }), turn.poll)
+    }
+
+    fn uncover(&mut self) {
+        (self.covered, self.may_release, self.may_claim) = (KeySet::default(), true, true);
+        self.turns
+            .iter()
+            .filter(|turn| turn.state != State::Queued)
+            .for_each(|turn| self.covered.add(&turn.keys));
+    }
+
+    pub(super) fn hold(&mut self, write: HeldWrite) -> Result<(), Refusal> {
+        let bytes = self.write_bytes + write.request.approximate_len();
+        if self.writes.len() >= WRITES_MAX.0 || bytes > WRITES_MAX.1 {
+            return Err(Refusal::Busy);
+        }
+        (self.arrivals, self.write_bytes) = (self.arrivals + 1, bytes);
+        self.writes.push((self.arrivals, write));
+        Ok(())
+    }
+
+    /// Removes the turns whose time is over or whose client is gone. Returns the requests that have waited long enough.
+    pub(super) fn expire(&mut self, now: Duration) -> Vec<Asker> {
+        let (mut waited, before) = (Vec::new(), self.turns.len());
+        self.turns.retain_mut(|turn| {
+            let is_over = match turn.state {
+                State::Begun { until } => until <= now,
+                State::Queued | State::Settling { .. } => turn.asked_at + POLL + ABSENCE_MAX <= now,
+            };
+            if is_over && turn.state != State::Queued {
+                sometimes!("a turn ran out");
+            }
+            if let Some(asker) = turn.poll.take_if(|_| is_over || turn.asked_at + POLL <= now) {
+                waited.push(asker);
+                // The turns behind it no longer wait for it.
+                self.may_claim = true;
+            }
+            !is_over
+        });
+        if self.turns.len() < before {
+            self.uncover();
+        }
+        waited
+    }
+
+    /// Takes the writes that no turn holds back any more.
+    pub(super) fn release(&mut self) -> Vec<HeldWrite> {
+        if !std::mem::take(&mut self.may_release) {
+            return Vec::new();
+        }
+        let free = self.writes.extract_if(.., |(_, write)| !self.covered.overlaps(&write.keys));
+        let free: Vec<HeldWrite> = free.map(|(_, write)| write).collect();
+        self.write_bytes -= free.iter().map(|write| write.request.approximate_len()).sum::<usize>();
+        free
+    }
+
+    /// Gives their keys to the turns that wait for nothing earlier. Returns whether there were any: [`Self::settle_at`] must follow.
+    pub(super) fn claim(&mut self, now: Duration) -> bool {
+        if !std::mem::take(&mut self.may_claim) {
+            return false;
+        }
+        let (mut taken, mut writes, mut has_claimed) =
+            (self.covered.clone(), self.writes.iter().peekable(), false);
+        for turn in self.turns.iter_mut().filter(|turn| turn.state == State::Queued && turn.poll.is_some()) {
+            while let Some((_, write)) = writes.next_if(|(arrival, _)| *arrival < turn.arrival) {
+                taken.add(&write.keys);
+            }
+            if !taken.overlaps(&turn.keys) {
+                (turn.state, has_claimed) =
+                    (State::Settling { through: None, until: now + SETTLING_MAX }, true);
+                self.covered.add(&turn.keys);
+            }
+            taken.add(&turn.keys);
+        }
+        has_claimed
+    }
+
+    /// The writes that were admitted before the latest claim end at this index.
+    pub(super) fn settle_at(&mut self, last: Index) {
+        for turn in &mut self.turns {
+            if let State::Settling { through, .. } = &mut turn.state {
+                through.get_or_insert(last);
+            }
+        }
+    }
+
+    /// Begins the turns whose earlier writes are applied. Returns the requests to answer, each with the keys that it wants.
+    pub(super) fn grant(&mut self, now: Duration, applied: Index) -> Vec<(Asker, Vec<WantedKey>)> {
+        let mut granted = Vec::new();
+        for turn in &mut self.turns {
+            if matches!(turn.state, State::Settling { through, until } if through <= Some(applied) || until <= now)
+            {
+                turn.state = State::Begun { until: now + turn.length };
+            }
+            let poll = turn.poll.take_if(|_| matches!(turn.state, State::Begun { .. }));
+            granted.extend(poll.map(|asker| (asker, turn.wanted.clone())));
+        }
+        granted
+    }
+
+    /// Forgets everything, and returns the requests that wait.
+    pub(super) fn clear(&mut self) -> Vec<Asker> {
+        let Self { turns, writes, .. } = std::mem::take(self);
+        let writes =
+            writes.into_iter().map(|(_, write)| Asker { client: write.client, id: write.request.id });
+        turns.into_iter().filter_map(|turn| turn.poll).chain(writes).collect()
+    }
+}
