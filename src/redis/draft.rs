@@ -18,6 +18,9 @@ use crate::{Condition, Error, Transaction, WithTtl};
 /// The most bytes that the commands of one draft may read and write in total.
 const HANDLED_MAX: usize = 16 << 20;
 
+/// [`Draft::run`], or a function that also runs scripts.
+pub(super) type Evaluate<'a> = dyn FnMut(&mut Draft, &Command) -> crate::Result<Reply> + 'a;
+
 /// The TTL of a written value. `AsItIs` keeps the key's current TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Life {
@@ -30,7 +33,7 @@ pub(super) enum Life {
 #[derive(Debug)]
 pub(super) struct Draft {
     pub(super) database: Arc<Database>,
-    read: BTreeMap<Bytes, Option<WithTtl>>,
+    read: Arc<BTreeMap<Bytes, Option<WithTtl>>>,
     /// `None`: removed.
     written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
     /// Encoded messages.
@@ -49,7 +52,14 @@ pub(super) struct Savepoint {
 impl Draft {
     pub(super) fn new(database: Arc<Database>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
         let (written, published, lacks) = Default::default();
-        Self { database, read, written, published, lacks, handled: 0 }
+        Self { database, read: read.into(), written, published, lacks, handled: 0 }
+    }
+
+    /// A copy for the commands of another client, which have their own limit.
+    pub(super) fn continued(&self) -> Self {
+        let written = self.written.clone();
+        let (database, read, published) = (self.database.clone(), self.read.clone(), self.published.clone());
+        Self { database, read, written, published, lacks: BTreeSet::new(), handled: 0 }
     }
 
     /// Evaluates a command that is not a script.
@@ -156,10 +166,10 @@ impl Draft {
         if database.number == 0 && self.written.contains_key(channels::KEY) {
             return Err(Error::TooLarge("the key __raftmap__:published is reserved for PUBLISH".into()));
         }
-        let at = |(key, found): (Bytes, Option<WithTtl>)| {
-            Condition::at(database.full_key(&key), found.map_or(0, |living| living.found.version))
+        let at = |(key, found): (&Bytes, &Option<WithTtl>)| {
+            Condition::at(database.full_key(key), found.as_ref().map_or(0, |living| living.found.version))
         };
-        let unchanged = self.read.into_iter().map(at).fold(Transaction::new(), Transaction::when);
+        let unchanged = self.read.iter().map(at).fold(Transaction::new(), Transaction::when);
         let written = self.written.into_iter().map(|(key, written)| (database.full_key(&key), written));
         let all = written.fold(unchanged, |all, (key, written)| match written {
             None => all.delete(key),

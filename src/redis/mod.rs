@@ -60,6 +60,7 @@ mod keyspace;
 mod no_scripts;
 #[doc(hidden)]
 pub mod resp;
+mod rounds;
 #[cfg(feature = "redis-scripts")]
 mod scripts;
 mod sentinel;

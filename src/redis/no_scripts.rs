@@ -5,9 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::Options;
-use super::commands::Command;
-use super::draft::Draft;
-use super::resp::Reply;
+use super::draft::Evaluate;
 
 pub(super) enum Scripts {}
 
@@ -16,12 +14,11 @@ impl Scripts {
         None
     }
 
-    pub(super) async fn work_out(
+    pub(super) async fn interpret<T>(
         self: Arc<Self>,
-        _: Draft,
-        _: Vec<Command>,
         _: Instant,
-    ) -> crate::Result<(Draft, Vec<Reply>)> {
+        _: impl FnOnce(&mut Evaluate<'_>) -> T,
+    ) -> crate::Result<T> {
         match *self {}
     }
 }

@@ -1,30 +1,22 @@
-//! Executes commands on the map with optimistic concurrency: reads their keys, commits their draft, and retries on conflict.
+//! Executes commands on the map: as one call of the client where there is one, and otherwise in a [round](super::rounds).
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use tokio::sync::Mutex;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::Instant;
 
 use super::commands::{Command, Kind};
 use super::database::Database;
-use super::draft::Draft;
 use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
+use super::rounds::Rounds;
 use super::strings::{increment, overflow};
 use super::{Scripts, channels};
-use crate::{AbortReason, Aborted, Clerk, Error, Reads, Transacted};
+use crate::{AbortReason, Aborted, Clerk, Error, Reads};
 
 /// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
 pub(super) const DEADLINE: Duration = Duration::from_millis(1_500);
-/// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
-pub(super) const COMMIT_LEAST: Duration = Duration::from_millis(300);
-const TURNS: usize = 1_024;
-/// The commits that a pipeline's batch attempts. Its commands then run one by one, and `INCR` alone never conflicts.
-const BATCH_COMMITS_MAX: usize = 3;
-/// How long a pipeline's batch waits for its turn. Its commands then run one by one, and `INCR` alone needs no turn.
-const BATCH_WAIT_MAX: Duration = Duration::from_millis(20);
 /// The most keys that one read returns.
 const PIECE_KEYS: usize = 1_024;
 
@@ -37,13 +29,6 @@ pub(super) struct Watched {
     pub(super) clerk: Option<Clerk>,
 }
 
-/// How long commands contend with others before they fail with [`Error::Contended`].
-struct Effort {
-    commits: usize,
-    /// For the key's turn.
-    wait: Duration,
-}
-
 /// The keys of one database.
 pub(super) struct Store {
     /// Within the database's prefix.
@@ -53,9 +38,7 @@ pub(super) struct Store {
     pub(super) database: Arc<Database>,
     /// The time for a command: [`DEADLINE`], outside tests.
     pub(super) deadline: Duration,
-    scripts: Option<Arc<Scripts>>,
-    /// Striped locks that serialize this node's read-modify-write commands on one key. Otherwise all but one would have to retry.
-    turns: Vec<Mutex<()>>,
+    rounds: Arc<Rounds>,
 }
 
 impl Store {
@@ -66,23 +49,13 @@ impl Store {
         deadline: Duration,
     ) -> Self {
         let root = clerk.with_reads(Reads::Newest).with_deadline(deadline);
-        let turns = (0..TURNS).map(|_| Mutex::new(())).collect();
-        Self {
-            clerk: root.within(&database.prefix),
-            root,
-            database: database.into(),
-            deadline,
-            scripts,
-            turns,
-        }
-    }
-
-    fn until_deadline(&self) -> Effort {
-        Effort { commits: usize::MAX, wait: self.deadline }
+        let database = Arc::new(database);
+        let rounds = Rounds::new(root.clone(), database.clone(), scripts);
+        Self { clerk: root.within(&database.prefix), root, database, deadline, rounds }
     }
 
     pub(super) fn runs_scripts(&self) -> bool {
-        self.scripts.is_some()
+        self.rounds.runs_scripts()
     }
 
     /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
@@ -98,13 +71,13 @@ impl Store {
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
                 Reply::Integer(clerk.add(key, increment(command)?).await?)
             }
-            _ => self.alone(&self.root.with_one_cluster(), command, end).await?,
+            _ => self.alone(None, command, end).await?,
         })
     }
 
-    async fn alone(&self, bound: &Clerk, command: &Command, end: Instant) -> crate::Result<Reply> {
+    async fn alone(&self, bound: Option<&Clerk>, command: &Command, end: Instant) -> crate::Result<Reply> {
         let commands = std::slice::from_ref(command);
-        let replies = self.together(bound, commands, &BTreeMap::new(), end, self.until_deadline()).await?;
+        let replies = self.rounds.execute(bound, commands, &BTreeMap::new(), end).await?;
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
@@ -113,7 +86,7 @@ impl Store {
         let bound = self.root.with_one_cluster();
         let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(PIECE_KEYS).rev()), 0);
         while let Some(keys) = pieces.pop() {
-            match self.alone(&bound, &command.with_args(keys), end).await {
+            match self.alone(Some(&bound), &command.with_args(keys), end).await {
                 Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
                 Ok(other) => return Ok(other),
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {
@@ -132,9 +105,7 @@ impl Store {
 
     /// Executes adjacent commands of a pipeline with one commit.
     pub(super) async fn batch(&self, commands: &[Command], end: Instant) -> crate::Result<Vec<Reply>> {
-        let bound = self.root.with_one_cluster();
-        let effort = Effort { commits: BATCH_COMMITS_MAX, wait: BATCH_WAIT_MAX };
-        Ok(self.together(&bound, commands, &BTreeMap::new(), end, effort).await?.unwrap_or_default())
+        Ok(self.rounds.execute(None, commands, &BTreeMap::new(), end).await?.unwrap_or_default())
     }
 
     /// Executes the commands atomically. Returns `None`, with nothing applied, if a watched key has changed.
@@ -144,65 +115,10 @@ impl Store {
         watched: &Watched,
         end: Instant,
     ) -> crate::Result<Option<Vec<Reply>>> {
-        let bound = watched.clerk.clone().unwrap_or_else(|| self.root.with_one_cluster());
-        match self.together(&bound, commands, &watched.versions, end, self.until_deadline()).await {
+        match self.rounds.execute(watched.clerk.as_ref(), commands, &watched.versions, end).await {
             Err(Error::ClusterChanged) if watched.clerk.is_some() => Ok(None),
             replies => replies,
         }
-    }
-
-    async fn together(
-        &self,
-        bound: &Clerk,
-        commands: &[Command],
-        watched: &BTreeMap<Bytes, u64>,
-        end: Instant,
-        mut effort: Effort,
-    ) -> crate::Result<Option<Vec<Reply>>> {
-        let clerk = || bound.with_deadline(end - Instant::now());
-        // A script does not run before its keys are read, so its writes are not known in time for taking the turn.
-        let may_write = commands.iter().any(|command| matches!(command.name, "EVAL" | "EVALSHA"));
-        let (mut read, mut keys, mut turn) = (BTreeMap::new(), BTreeSet::new(), None);
-        loop {
-            let mut draft = Draft::new(self.database.clone(), read);
-            let changed = watched.iter().filter(|(key, version)| draft.version(key) != **version).count();
-            let (mut draft, replies) = self.work_out(draft, commands, end).await?;
-            let writes = draft.writes();
-            if !draft.lacks.is_empty() {
-                keys.append(&mut draft.lacks);
-            } else if changed > 0 || !writes {
-                return Ok(Some(replies).filter(|_| changed == 0));
-            } else if effort.commits == 0 || Instant::now() + COMMIT_LEAST > end {
-                return Err(Error::Contended);
-            } else if let Transacted::Done { .. } = clerk().commit(draft.transaction()?).await? {
-                return Ok(Some(replies));
-            } else {
-                effort.commits -= 1;
-            }
-            if let Some(key) = keys.first().filter(|_| (writes || may_write) && turn.is_none()) {
-                let until = end.min(Instant::now() + effort.wait);
-                let waited =
-                    timeout_at(until, self.turns[crc32fast::hash(key) as usize % TURNS].lock()).await;
-                turn = Some(waited.map_err(|_| Error::Contended)?);
-            }
-            let found = clerk().within(&self.database.prefix).get_with_ttl(&keys).await?;
-            read = keys.iter().cloned().zip(found).collect();
-        }
-    }
-
-    async fn work_out(
-        &self,
-        mut draft: Draft,
-        commands: &[Command],
-        end: Instant,
-    ) -> crate::Result<(Draft, Vec<Reply>)> {
-        if let Some(scripts) = &self.scripts
-            && commands.iter().any(|command| command.kind.needs_lua())
-        {
-            return scripts.clone().work_out(draft, commands.to_vec(), end).await;
-        }
-        let replies = commands.iter().map(|command| draft.run(command)).collect::<crate::Result<_>>()?;
-        Ok((draft, replies))
     }
 }
 
@@ -250,24 +166,5 @@ impl From<Error> for Refusal {
             | Error::ClusterChanged
             | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
         }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Otherwise the pipelines of a hot counter would queue for one commit each, until their deadlines.
-    #[tokio::test(start_paused = true)]
-    async fn a_batch_gives_up_a_taken_turn_while_its_commands_have_time_to_run_singly() {
-        // The turn comes before the first read, so the server need not answer.
-        let server = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
-        let clerk = Clerk::connect(&[server.local_addr().unwrap()], &Default::default()).unwrap();
-        let store = Store::new(&clerk, Database::all(&[]).unwrap().remove(0), None, DEADLINE);
-        let increments = [(); 2].map(|()| Command::of(vec!["INCR".into(), "n".into()]).unwrap());
-        let _taken = store.turns[crc32fast::hash(b"n") as usize % TURNS].lock().await;
-        let end = Instant::now() + DEADLINE;
-        assert!(matches!(store.batch(&increments, end).await, Err(Error::Contended)));
-        assert!(Instant::now() + COMMIT_LEAST < end);
     }
 }

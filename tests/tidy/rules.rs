@@ -123,7 +123,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ),
     // Applications of the map: they stand on the public API, and no other module imports them.
     ("src/mapreduce", &["crate::mapreduce", PUBLIC_API]),
-    ("src/redis", &["crate::redis", PUBLIC_API, "raftmap_net"]),
+    ("src/redis", &["crate::redis", PUBLIC_API, "crate::Turn", "raftmap_net"]),
     ("src/typed", &["crate::typed", PUBLIC_API]),
     ("src/blocking", &["crate"]),
     (

@@ -29,7 +29,7 @@ use self::cache::{Cache, sha1};
 use self::sandbox::{Call, Sandbox};
 use super::Options;
 use super::commands::{Command, Kind};
-use super::draft::Draft;
+use super::draft::{Draft, Evaluate};
 use super::resp::{OK, Outcome, Refusal, Reply, refusal, upper};
 use crate::Error;
 
@@ -56,19 +56,17 @@ impl Scripts {
         })
     }
 
-    /// Evaluates commands of which some are scripts, off the runtime's worker threads.
-    pub(super) async fn work_out(
+    /// Runs `work` off the runtime's worker threads, and gives it a function that evaluates any command on a draft.
+    pub(super) async fn interpret<T: Send + 'static>(
         self: Arc<Self>,
-        mut draft: Draft,
-        commands: Vec<Command>,
         end: Instant,
-    ) -> crate::Result<(Draft, Vec<Reply>)> {
+        work: impl FnOnce(&mut Evaluate<'_>) -> T + Send + 'static,
+    ) -> crate::Result<T> {
         let evaluated = async {
             let permit = self.running.clone().acquire_owned().await;
             let thread = tokio::task::spawn_blocking(move || {
                 let (_permit, mut sandbox) = (permit, Sandbox::new(self.time_max));
-                let replies = commands.iter().map(|command| self.run(&mut draft, command, &mut sandbox));
-                replies.collect::<crate::Result<_>>().map(|replies| (draft, replies))
+                Ok(work(&mut |draft, command| self.run(draft, command, &mut sandbox)))
             });
             thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
         };

@@ -10,7 +10,8 @@ use super::{COMMAND_BYTES_MAX, STRANGER_BYTES_MAX, Session};
 use crate::Error;
 use crate::redis::commands::Command;
 use crate::redis::resp::{Parser, Refusal, Reply, refusal};
-use crate::redis::store::{COMMIT_LEAST, DEADLINE, Store};
+use crate::redis::rounds::COMMIT_LEAST;
+use crate::redis::store::{DEADLINE, Store};
 
 /// The most pipelined commands that are batched into one transaction.
 const GATHERED_MAX: usize = 256;
@@ -81,7 +82,6 @@ impl Session {
                 Err(
                     Error::TooLarge(_)
                     | Error::Undone(_)
-                    | Error::Contended
                     | Error::Unsupported(_)
                     | Error::QuotaExceeded { .. }
                     | Error::NoSpace,

@@ -33,7 +33,7 @@ pub(crate) async fn start_three(flags: &[&str]) -> (Cluster, [String; 3]) {
 }
 
 /// A client for each port sends `lines`, which increment `n`, until `times` of its replies contain `success`. No
-/// increment is lost or doubled. Returns the number of refusals, which contention for the key may cause.
+/// increment is lost or doubled. Returns the number of refusals, which a stalled machine may cause.
 pub(crate) fn all_count(
     cluster: &Cluster,
     ports: &[String],

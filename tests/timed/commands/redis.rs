@@ -18,7 +18,7 @@ async fn most_commands_on_a_hot_key_succeed() {
         let (cluster, ports) = start_three(&[]).await;
         let ports = [ports.clone(), ports].concat();
         let refused = all_count(&cluster, &ports, lines, success, times);
-        assert!(2 * refused < ports.len() * times, "{refused} refusals of {lines}");
+        assert!(refused == 0, "{refused} refusals of {lines}");
     }
 }
 
