@@ -51,11 +51,13 @@ pub(super) struct Books {
     pub(super) counts: Vec<Count>,
     /// Keys that were seen to expire on time.
     pub(super) lives: u64,
+    /// The sums to which acknowledged transactions have incremented the hot key.
+    pub(super) increments: std::collections::BTreeSet<i64>,
 }
 
 impl Books {
     /// The number of observations to check, by name.
-    pub(super) fn sizes(&self) -> [(&'static str, u64); 5] {
+    pub(super) fn sizes(&self) -> [(&'static str, u64); 6] {
         let [transfers, sights, events, counts] =
             [self.transfers.len(), self.sights.len(), self.events.len(), self.counts.len()]
                 .map(|size| size as u64);
@@ -65,6 +67,7 @@ impl Books {
             ("events", events),
             ("locks", counts),
             ("lives", self.lives),
+            ("increments", self.increments.len() as u64),
         ]
     }
 
@@ -140,7 +143,7 @@ mod tests {
                 Count { version: 7, token: 3, written: 1 },
                 Count { version: 9, token: 4, written: 2 },
             ],
-            lives: 0,
+            ..Books::default()
         }
     }
 

@@ -1,10 +1,10 @@
 //! Application workloads that run alongside the plain clients, under the same faults: transfers, reads on any member, a mirror, a
-//! watch, a lock, a semaphore, a registration and keys with a TTL. Their observations are recorded in [`Books`].
+//! watch, a lock, a semaphore, a registration, keys with a TTL and a hot key. Their observations are recorded in [`Books`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
+use raftmap::{Attempt, Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
 use super::clients::Shared;
@@ -49,6 +49,9 @@ impl Recipes {
                 self.permit(one),
                 self.permit(other),
                 self.register(other),
+                self.contend(one),
+                self.contend(one),
+                self.contend(other),
                 self.follow(one),
                 self.watch(other)
             )?;
@@ -159,6 +162,24 @@ impl Recipes {
                 self.books().counts.push(Count { version, token: lock.token(), written });
             }
             let _expires = lock.release().await;
+        }
+        Ok(())
+    }
+
+    /// Increments a key by `transact`, in bursts, beside other such tasks.
+    async fn contend(&self, clerk: &Clerk) -> Result<(), Problem> {
+        while self.goes_on().await {
+            for _ in 0..4 {
+                let increment = |t: Attempt| async move {
+                    let sum = number(t.get("hot").await?.as_ref()) + 1;
+                    t.put("hot", sum.to_string());
+                    Ok::<_, Error>(sum)
+                };
+                let Ok(sum) = clerk.transact(increment).await else { break };
+                if !self.books().increments.insert(sum) {
+                    return Err(format!("two transactions have incremented a hot key to {sum}"));
+                }
+            }
         }
         Ok(())
     }
