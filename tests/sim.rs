@@ -24,6 +24,7 @@ use raftmap::check::check;
 use raftmap::lines;
 use raftmap_sim::damage::Directory;
 use raftmap_sim::history::{self, Call, End, What, json_lines};
+use raftmap_sim::hot_key::Calm;
 use raftmap_sim::less::Less;
 use raftmap_sim::life::Crash;
 use raftmap_sim::marks;
@@ -209,6 +210,25 @@ fn quiet_worlds() {
     // One election each, but where a slow disk or a slow network takes longer than somebody's patience.
     let elected = tally.marks["a leader was elected"];
     assert!(elected <= tally.worlds + 2, "{elected} elections in {} worlds", tally.worlds);
+}
+
+/// Turns are lost, late and abandoned amid all other faults, and every answer is still the model's.
+#[test]
+fn hot_key_worlds() {
+    let tally = seeds("hot_key_worlds", 12, |seed| Setup::with_hot_key(seed, Calm::AtTheEnd));
+    tally.print();
+    let usual =
+        ["a transaction came after its turn", "a transaction was committed in its turn", "a turn ran out"];
+    let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
+    assert!(tally.worlds < 12 || missed.is_empty(), "never met: {missed:?}");
+}
+
+/// No call on the key fails, and no client starves.
+#[test]
+fn quiet_worlds_with_a_hot_key() {
+    let tally = seeds("quiet_worlds_with_a_hot_key", 6, |seed| Setup::with_hot_key(seed, Calm::Always));
+    tally.print();
+    assert!(tally.checked["answers on a hot key"] > 50 * tally.worlds);
 }
 
 /// The seeds whose worlds are made twice, and the variable that makes a process the second one.

@@ -23,6 +23,7 @@ pub mod entries;
 pub mod excuse;
 pub mod faults;
 pub mod history;
+pub mod hot_key;
 pub mod incarnations;
 pub mod less;
 pub mod life;

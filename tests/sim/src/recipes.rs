@@ -13,6 +13,7 @@ use raftmap::wire::client::{Answer, Query};
 use raftmap::{Condition, Keys, Reads, Transacted, Transaction, Versioned};
 
 use crate::dice::Dice;
+use crate::hot_key::{HotKey, TASKS};
 use crate::model::Model;
 use crate::snapshot_reader::SnapshotReader;
 use crate::world::{Event, World};
@@ -32,6 +33,18 @@ pub enum Recipe {
     Lock,
     Read,
     Snapshot,
+    /// One of the tasks on a hot key.
+    HotKey(u8),
+}
+
+impl Recipe {
+    const USUAL: [Self; 7] =
+        [Self::Follow, Self::Watch, Self::Transfer, Self::Cache, Self::Lock, Self::Read, Self::Snapshot];
+
+    /// For the trace. The tasks on a hot key share the last number.
+    pub fn number(self) -> usize {
+        Self::USUAL.iter().take_while(|other| **other != self).count()
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -70,6 +83,7 @@ pub struct Recipes {
     transfer: Option<Transaction>,
     standing: Option<Standing>,
     reader: SnapshotReader,
+    pub hot_key: HotKey,
     /// Kept apart from what the clerk remembers.
     pub seen: u64,
 }
@@ -99,6 +113,7 @@ impl Default for Recipes {
             transfer: None,
             standing: None,
             reader: SnapshotReader::default(),
+            hot_key: HotKey::default(),
             seen: 0,
         }
     }
@@ -106,7 +121,7 @@ impl Default for Recipes {
 
 impl Recipes {
     pub fn is_quiet(&self) -> bool {
-        self.open.is_empty()
+        self.open.is_empty() && self.hot_key.is_quiet()
     }
 
     fn next(&mut self, recipe: Recipe, permits: u32, dice: &mut Dice) -> Asked {
@@ -135,6 +150,7 @@ impl Recipes {
                 }
                 (Some(Standing { place, .. }), _) => Asked::Commit(place.renew(Transaction::new(), TTL)),
             },
+            Recipe::HotKey(_) => unreachable!("it makes its own calls"),
             Recipe::Snapshot => Asked::Read(Query::Snapshot(self.reader.next(dice).into()), reads),
             Recipe::Read => Asked::Read(
                 Query::Get { key: "reg-0".into() },
@@ -216,16 +232,9 @@ impl World {
     pub fn begin_recipes(&mut self, at: usize) {
         self.clients[at].recipes = Recipes::default();
         if self.model.is_some() {
-            let all = [
-                Recipe::Follow,
-                Recipe::Watch,
-                Recipe::Transfer,
-                Recipe::Cache,
-                Recipe::Lock,
-                Recipe::Read,
-                Recipe::Snapshot,
-            ];
-            all.into_iter().for_each(|recipe| self.cook_later(at, recipe));
+            let tasks =
+                (0..TASKS).filter(|_| self.setup.hot_key.is_some()).map(Recipe::HotKey).collect::<Vec<_>>();
+            Recipe::USUAL.into_iter().chain(tasks).for_each(|recipe| self.cook_later(at, recipe));
         }
     }
 
@@ -236,6 +245,12 @@ impl World {
 
     /// The next call of a recipe. At the end followers go on until they have all that was there when the faults ended.
     pub fn cook(&mut self, at: usize, life: u64, recipe: Recipe) {
+        if let Recipe::HotKey(task) = recipe {
+            if self.clients[at].lives == life && self.model.is_some() {
+                self.increment(at, task);
+            }
+            return;
+        }
         let goes_on =
             !self.clients[at].stopped || matches!(recipe, Recipe::Follow | Recipe::Watch) && self.lags(at);
         if self.clients[at].lives != life || self.model.is_none() || !goes_on {
@@ -255,6 +270,9 @@ impl World {
     }
 
     pub fn cooked(&mut self, at: usize, call: CallId, ending: Ending) {
+        if self.incremented(at, call, &ending) {
+            return;
+        }
         let Some(open) = self.clients[at].recipes.open.remove(&call) else { return };
         self.cook_later(at, open.recipe);
         let Ending::Done(answer) = ending else { return self.clients[at].machine.forget(self.now, call) };

@@ -41,6 +41,8 @@ pub struct Setup {
     pub dozes: bool,
     /// Whether clients also follow, transact, lock and read nearby.
     pub recipes: bool,
+    /// Whether they also contend for one key.
+    pub hot_key: Option<crate::hot_key::Calm>,
     /// Whether all machines are lost at the end, and the cluster is restored from what is left.
     pub restores: bool,
     /// The operator who makes mistakes, if there is one.
@@ -405,6 +407,7 @@ impl Setup {
             wakeup,
             safety,
             sabotage: None,
+            hot_key: None,
             watched: true,
             looks_often: Dice::new(seed, "looks").below(16) == 0,
             less: Less::default(),

@@ -141,7 +141,7 @@ impl Event {
             Self::Connected { client, node, ok, .. } => pair(23 + u64::from(*ok), *client, *node),
             Self::Disconnect { connection } => [25, *connection, 0],
             Self::Transfer(number) => [26, *number, 0],
-            Self::Recipe(client, _, recipe) => pair(45, *client, *recipe as usize),
+            Self::Recipe(client, _, recipe) => pair(45, *client, recipe.number()),
             Self::Issue(client) => pair(27, *client, 0),
             Self::ClientTick(client) => pair(28, *client, 0),
             Self::Start(at) => pair(29, *at, 0),
