@@ -195,6 +195,8 @@ impl Report {
             "refused": tally.refused,
             "unresolved": tally.unresolved,
             "write_batches_min": tally.write_batches,
+            "span_transactions_min": tally.span_transactions,
+            "turn_commits_min": tally.turn_commits,
             "failovers": tally.failovers.len(),
             "failover_max_ms": longest(&tally.failovers),
             "converged_max_ms": longest(&tally.converged),

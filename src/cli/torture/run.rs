@@ -270,7 +270,9 @@ impl Play {
         let verdict = auditor.audit(history, tally).await?;
         tally.judge(&verdict);
         audit::within_bounds(nodes, auditor.map_bytes(), SETTLE_TIMEOUT, tally).await?;
-        tally.write_batches = tally.write_batches.max(nodes.write_batches().await);
+        tally.write_batches = tally.write_batches.max(nodes.counted("node_write_batches").await);
+        tally.span_transactions = tally.span_transactions.max(nodes.counted("node_span_transactions").await);
+        tally.turn_commits = tally.turn_commits.max(nodes.counted("node_turn_commits").await);
         tally.cycles += 1;
         Ok((rested, verdict))
     }

@@ -65,6 +65,9 @@ pub(crate) struct Tally {
     pub(crate) unresolved: u64,
     /// A lower bound of the write batches that nodes received: a restart resets a node's counter.
     pub(crate) write_batches: u64,
+    /// The same of the transactions that nodes applied from spans, and of those that were committed in a turn.
+    pub(crate) span_transactions: u64,
+    pub(crate) turn_commits: u64,
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Summed over all histories.

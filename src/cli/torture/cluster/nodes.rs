@@ -306,11 +306,11 @@ impl Nodes {
         self.ask_all(ask).await
     }
 
-    /// The write batches that the running nodes have received since their latest starts.
-    pub(crate) async fn write_batches(&self) -> u64 {
+    /// The sum of a counter over the running nodes, since their latest starts.
+    pub(crate) async fn counted(&self, name: &'static str) -> u64 {
         let ask = |address| async move {
             let metrics = raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_WAIT).await;
-            metrics.ok()?.counters.get("node_write_batches").copied()
+            metrics.ok()?.counters.get(name).copied()
         };
         self.ask_all(ask).await.values().sum()
     }
