@@ -166,7 +166,7 @@ mod tests {
         let (share, all) = (credit(WIDEST), credit(WIDEST));
         let mut link = Link::new(&share, &all);
         link.carry(9, RTT, usize::MAX);
-        while link.carry(1, RTT, FRAME) > NARROW {}
+        assert!((0..1_000).any(|_| link.carry(1, RTT, FRAME) == NARROW));
         assert_eq!(link.window.grant_for(WIDEST), NARROW);
         link.carry((WIDEST - NARROW) / FRAME - 1, RTT, FRAME);
         assert_eq!(share.available_permits(), NARROW);

@@ -77,11 +77,11 @@ fn a_leader_behind_a_slow_link_or_slow_disks_gets_each_write_once() {
             |world: &World| world.nodes[leader].life.as_ref().unwrap().replica.raft().status().last.index.0;
         let (before, entries) = (term(&world, leader), last_index(&world));
         world.nodes.iter_mut().for_each(|node| node.sync = sync);
-        for at in 0..3 {
-            world.links.worsen(NetEnd::Client(0), NetEnd::Node(at), Bad { slower, loss: 0, doubled: 0 });
-        }
+        world.links.worsen(NetEnd::Client(0), NetEnd::Node(leader), Bad { slower, loss: 0, doubled: 0 });
         (0..10).for_each(|_| put(&mut world, |_| ()));
         assert_eq!(world.connections.open.len(), 3, "seed {seed}: there was no search");
+        let left = ["a clerk found the successor of a silent leader", "a clerk left a silent server"];
+        assert_eq!(left.map(|mark| world.trace.marks.get(mark)), [None; 2], "seed {seed}");
         assert_eq!((term(&world, leader), last_index(&world) - entries), (before, 10), "seed {seed}");
     }
 }
