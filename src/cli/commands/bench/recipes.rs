@@ -18,7 +18,7 @@ pub(super) enum Work {
     Get,
     Add(Clerk),
     Transfer(Clerk),
-    Follow(Clerk, Watch),
+    Follow(Clerk, Box<Watch>),
     Lock(Lease),
 }
 
@@ -41,7 +41,7 @@ impl Work {
                 Op::Lock => Self::Lock(clerk.within("bench/locks/").lease(TIMEOUT).await?),
                 Op::Follow => {
                     let own = format!("bench/watched/{number:06}/");
-                    Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?)
+                    Self::Follow(clerk.within(&own), watcher.watch(Keys::prefix(&own), None).await?.into())
                 }
             });
         }
