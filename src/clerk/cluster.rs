@@ -55,7 +55,8 @@ impl Clerk {
     }
 
     /// The count of cluster changes that this handle's calls belong to.
-    pub(super) fn cluster_changes(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn cluster_changes(&self) -> u64 {
         self.bound.unwrap_or_else(|| self.shared.cluster_changes())
     }
 

@@ -153,6 +153,17 @@ impl Draft {
         self.published.truncate(to.published);
     }
 
+    pub(super) fn has_written(&self, key: &Bytes) -> bool {
+        self.written.contains_key(key)
+    }
+
+    /// Whether this removes a key that `earlier` stores, or stores one that it removes. One commit would hide that from watches.
+    pub(super) fn reverses(&self, earlier: &Self) -> bool {
+        let mut written = earlier.written.iter();
+        written
+            .any(|(key, before)| self.written.get(key).is_some_and(|now| now.is_some() != before.is_some()))
+    }
+
     pub(super) fn writes(&self) -> bool {
         !self.written.is_empty() || !self.published.is_empty()
     }

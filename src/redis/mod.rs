@@ -58,6 +58,7 @@ mod health;
 mod keyspace;
 #[cfg(not(feature = "redis-scripts"))]
 mod no_scripts;
+mod queues;
 #[doc(hidden)]
 pub mod resp;
 mod rounds;

@@ -1,4 +1,4 @@
-//! Commands that read keys and write by what they find. Those that wait for one key share a *round*: one read, one draft and one
+//! Commands that read keys and write by what they find. Those that wait for a common key share a *round*: one read, one draft and one
 //! commit. After a conflict with another member or client, a key's rounds take turns at the leader.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -13,6 +13,7 @@ use super::Scripts;
 use super::commands::{Command, Kind};
 use super::database::Database;
 use super::draft::{Draft, Evaluate};
+use super::queues::Queues;
 use super::resp::Reply;
 use crate::{Clerk, Error, Result, Transacted, Turn};
 
@@ -22,8 +23,10 @@ pub(super) const COMMIT_LEAST: Duration = Duration::from_millis(300);
 const ROUND_MAX: (usize, Duration) = (256, Duration::from_millis(50));
 /// For this long after a conflict, a key's rounds begin with a turn.
 const HOT_FOR: Duration = Duration::from_secs(1);
-/// Keys with the same checksum modulo this number are hot together.
-const HOT_SLOTS: usize = 1_024;
+/// The most keys that are remembered as hot.
+const HOT_MAX: usize = 1_024;
+/// The most reads of one round. A script may find out from one value which key it needs next.
+const READS_MAX: usize = 3;
 
 /// The replies of commands that were executed atomically. `None`: a watched key has changed, and nothing was applied.
 pub(super) type Replies = Option<Vec<Reply>>;
@@ -33,6 +36,8 @@ struct Work {
     commands: Vec<Command>,
     /// The versions that keys must have.
     watched: BTreeMap<Bytes, u64>,
+    /// The client's count of cluster changes, if the commands must run in that cluster.
+    cluster: Option<u64>,
 }
 
 /// Work that waits for its result.
@@ -46,10 +51,10 @@ struct Job {
 
 /// How a round has ended.
 enum Round {
-    /// For each of its first jobs the result, or `None` if the job must read more keys.
+    /// For each of its first jobs the result, or `None` if the job is left for the next round.
     Done(Vec<Option<Result<Replies>>>),
-    /// Nothing was applied: a key has changed, this long after the read began.
-    Conflict(Duration),
+    /// Nothing was applied: this key has changed, this long after the read began.
+    Conflict(Option<Bytes>, Duration),
     /// Nothing was applied: a job has too little time left.
     Late,
 }
@@ -60,10 +65,10 @@ pub(super) struct Rounds {
     root: Clerk,
     database: Arc<Database>,
     scripts: Option<Arc<Scripts>>,
-    /// By their first key, the jobs that wait for the next round. A key is here while a task runs its rounds.
-    waiting: Mutex<BTreeMap<Bytes, Vec<Job>>>,
-    /// Until when each slot is hot, and the length of its turns.
-    hot: Mutex<BTreeMap<usize, (Instant, Duration)>>,
+    /// The jobs that wait for the next round.
+    waiting: Mutex<Queues<Job>>,
+    /// Until when each key is hot, and the length of its turns.
+    hot: Mutex<BTreeMap<Bytes, (Instant, Duration)>>,
 }
 
 impl Rounds {
@@ -75,7 +80,7 @@ impl Rounds {
         self.scripts.is_some()
     }
 
-    /// Executes the commands atomically. With a clerk that is `bound` to one cluster, they share no round.
+    /// Executes the commands atomically. They fail if the clerk is `bound` to a cluster that it has left.
     pub(super) async fn execute(
         self: &Arc<Self>,
         bound: Option<&Clerk>,
@@ -89,7 +94,11 @@ impl Rounds {
             .flat_map(|script| script.keys().unwrap_or_default())
             .filter(|key| !key.is_empty())
             .collect();
-        let work = Arc::new(Work { commands: commands.to_vec(), watched: watched.clone() });
+        let work = Arc::new(Work {
+            commands: commands.to_vec(),
+            watched: watched.clone(),
+            cluster: bound.map(Clerk::cluster_changes),
+        });
         let (mut job, clerk) =
             (Job { work, keys, end, done }, bound.cloned().unwrap_or_else(|| self.root.with_one_cluster()));
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
@@ -102,53 +111,59 @@ impl Rounds {
                 return result;
             }
         }
-        match job.keys.first().cloned() {
-            Some(key) if may_write(&job) && bound.is_none() => self.enqueue(key, job),
-            _ => self.finish(&clerk, [job].into()).await,
+        match may_write(&job) {
+            true => self.enqueue(job),
+            false => self.finish(&clerk, [job].into()).await,
         }
         result.await.unwrap_or(Err(Error::RuntimeEnded))
     }
 
     /// The rounds run in a task of their own, so that they outlast the connection that began them.
-    fn enqueue(self: &Arc<Self>, key: Bytes, job: Job) {
-        let mut waiting = lock(&self.waiting);
-        if let Some(jobs) = waiting.get_mut(&key) {
-            return jobs.push(job);
-        }
-        waiting.insert(key.clone(), vec![job]);
+    fn enqueue(self: &Arc<Self>, job: Job) {
+        let keys = job.keys.iter().cloned().collect();
+        let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
         let rounds = self.clone();
         tokio::spawn(async move {
-            while let Some(jobs) = rounds.next_jobs(&key) {
+            let next = || lock(&rounds.waiting).take(queue);
+            while let Some(jobs) = next() {
                 rounds.finish(&rounds.root.with_one_cluster(), jobs.into()).await;
             }
         });
     }
 
-    fn next_jobs(&self, key: &Bytes) -> Option<Vec<Job>> {
-        let mut waiting = lock(&self.waiting);
-        let jobs = std::mem::take(waiting.get_mut(key)?);
-        if jobs.is_empty() {
-            waiting.remove(key);
+    /// The length of the turn with which these jobs begin, if one of their keys is hot.
+    fn first_turn(&self, jobs: &VecDeque<Job>) -> Option<Duration> {
+        let (hot, now) = (lock(&self.hot), Instant::now());
+        let mut keys = jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys);
+        keys.find_map(|key| hot.get(key).filter(|(until, _)| now < *until)).map(|(_, length)| *length)
+    }
+
+    fn note_hot(&self, key: Bytes, length: Duration) {
+        let (mut hot, now) = (lock(&self.hot), Instant::now());
+        hot.retain(|_, (until, _)| now < *until);
+        if hot.len() < HOT_MAX {
+            hot.insert(key, (now + HOT_FOR, length));
         }
-        Some(jobs).filter(|jobs| !jobs.is_empty())
     }
 
     /// Runs rounds until each of the jobs has its result.
-    async fn finish(&self, clerk: &Clerk, mut jobs: VecDeque<Job>) {
-        let first_key = jobs.front().and_then(|job| job.keys.first());
-        let slot = first_key.map_or(0, |key| crc32fast::hash(key) as usize % HOT_SLOTS);
-        let hot = lock(&self.hot).get(&slot).copied().filter(|_| jobs.iter().any(may_write));
-        let (mut turn, mut singly) =
-            (hot.filter(|(until, _)| Instant::now() < *until).map(|(_, length)| length), 0);
+    async fn finish(&self, clerk: &Clerk, jobs: VecDeque<Job>) {
+        let is_here = |job: &Job| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
+        let (mut jobs, of_other_cluster): (VecDeque<Job>, VecDeque<Job>) =
+            jobs.into_iter().partition(is_here);
+        of_other_cluster.into_iter().for_each(|job| _ = job.done.send(Err(Error::ClusterChanged)));
+        let (mut turn, mut most) = (self.first_turn(&jobs), ROUND_MAX.0);
         while !jobs.is_empty() {
-            let count = if singly > 0 { 1 } else { fitting(&jobs) };
-            singly -= usize::from(singly > 0);
+            let count = fitting(&jobs).min(most);
             let mut taken: Vec<Job> = jobs.drain(..count).collect();
             let results = match self.round(clerk, &mut taken, turn).await {
-                Ok(Round::Done(results)) => results,
-                Ok(Round::Conflict(took)) => {
+                Ok(Round::Done(results)) => {
+                    most += 1;
+                    results
+                }
+                Ok(Round::Conflict(key, took)) => {
                     let length = Turn::length_after(turn.unwrap_or_default(), took);
-                    lock(&self.hot).insert(slot, (Instant::now() + HOT_FOR, length));
+                    key.into_iter().for_each(|key| self.note_hot(key, length));
                     turn = Some(length);
                     Vec::new()
                 }
@@ -158,10 +173,10 @@ impl Rounds {
                 Err(Error::Unknown(_) | Error::SessionExpired) => {
                     taken.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
                 }
-                // Nothing was applied, and the error may concern only one of them.
+                // Nothing was applied. The error may concern only one of them, or their size together.
                 Err(_) => {
-                    singly = count;
-                    Vec::new()
+                    most = if taken.iter().any(is_late) { most } else { count / 2 };
+                    taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect()
                 }
             };
             let (mut results, mut left) = (results.into_iter(), VecDeque::new());
@@ -180,7 +195,8 @@ impl Rounds {
     async fn round(&self, clerk: &Clerk, jobs: &mut [Job], turn: Option<Duration>) -> Result<Round> {
         let Some(end) = jobs.iter().map(|job| job.end).min() else { return Ok(Round::Done(Vec::new())) };
         let in_time = || clerk.with_deadline(end - Instant::now());
-        let keys: BTreeSet<Bytes> = jobs.iter().flat_map(|job| &job.keys).cloned().collect();
+        let in_database = || in_time().within(&self.database.prefix);
+        let mut keys = keys_of(jobs);
         if !keys.is_empty() && end <= Instant::now() {
             return Ok(Round::Late);
         }
@@ -188,33 +204,48 @@ impl Rounds {
         let reads_more =
             jobs.iter().any(|job| job.keys.iter().any(|key| !job.work.watched.contains_key(key)));
         let mut turn = match turn.filter(|_| reads_more) {
-            Some(length) => {
-                in_time()
-                    .within(&self.database.prefix)
-                    .turn(&Vec::from_iter(keys.clone()), &[], length)
-                    .await?
-            }
+            Some(length) => in_database().turn(&keys, &[], length).await?,
             None => None,
         };
-        let (begun, granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
-        let is_confirmed = granted.is_none();
-        let found = match granted {
-            Some(found) => found,
-            None if keys.is_empty() => Vec::new(),
-            None => in_time().within(&self.database.prefix).get_with_ttl(&keys).await?,
+        let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
+        let needs_lua =
+            jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
+        let mut reads_left = if keys.is_empty() { 1 } else { READS_MAX };
+        let (draft, results, is_confirmed) = loop {
+            let is_confirmed = granted.is_none();
+            let found = match granted.take() {
+                Some(found) => found,
+                None if keys.is_empty() => Vec::new(),
+                None => in_database().get_with_ttl(&keys).await?,
+            };
+            let draft = Draft::new(self.database.clone(), keys.iter().cloned().zip(found).collect());
+            reads_left -= 1;
+            let (works, looks_ahead) =
+                (Vec::from_iter(jobs.iter().map(|job| job.work.clone())), reads_left > 0);
+            let (draft, evaluated) = match self.scripts.clone().filter(|_| needs_lua) {
+                Some(scripts) => {
+                    scripts.interpret(end, move |run| evaluate(draft, &works, looks_ahead, run)).await?
+                }
+                None => evaluate(draft, &works, looks_ahead, &mut Draft::run),
+            };
+            let lacks =
+                evaluated.iter().any(|evaluated| evaluated.as_ref().is_err_and(|keys| !keys.is_empty()));
+            let result = |(job, evaluated): (&mut Job, Evaluated)| {
+                evaluated.map_err(|keys| job.keys.extend(keys)).ok()
+            };
+            let results: Vec<_> = jobs.iter_mut().zip(evaluated).map(result).collect();
+            if !(lacks && looks_ahead) {
+                break (draft, results, is_confirmed);
+            }
+            keys = keys_of(jobs);
         };
-        let draft = Draft::new(self.database.clone(), keys.into_iter().zip(found).collect());
-        let works: Vec<Arc<Work>> = jobs.iter().map(|job| job.work.clone()).collect();
-        let needs_lua = works.iter().flat_map(|work| &work.commands).any(|command| command.kind.needs_lua());
-        let (draft, evaluated) = match self.scripts.clone().filter(|_| needs_lua) {
-            Some(scripts) => scripts.interpret(end, move |run| evaluate(draft, &works, run)).await?,
-            None => evaluate(draft, &works, &mut Draft::run),
-        };
-        let result =
-            |(job, evaluated): (&mut Job, Evaluated)| evaluated.map_err(|keys| job.keys.extend(keys)).ok();
-        let results: Vec<_> = jobs.iter_mut().zip(evaluated).map(result).collect();
+        let is_idle = results.iter().all(Option::is_none);
+        // The key from which a script derives others has changed between all reads.
+        if is_idle && needs_lua && !keys.is_empty() {
+            return Ok(Round::Conflict(None, begun.elapsed()));
+        }
         // A commit without writes confirms what was read.
-        if !draft.writes() && (is_confirmed || results.iter().all(Option::is_none)) {
+        if !draft.writes() && (is_confirmed || is_idle) {
             return Ok(Round::Done(results));
         }
         if jobs.iter().any(is_late) {
@@ -226,20 +257,32 @@ impl Rounds {
         };
         Ok(match transacted {
             Transacted::Done { .. } => Round::Done(results),
-            Transacted::Unmet { .. } => Round::Conflict(begun.elapsed()),
+            Transacted::Unmet { condition, .. } => {
+                Round::Conflict(keys.get(condition).cloned(), begun.elapsed())
+            }
         })
     }
 }
 
-/// The result of some work, or the keys that it must read first.
+/// The result of some work, or else the keys that it must read before it is evaluated again.
 type Evaluated = Result<Result<Replies>, BTreeSet<Bytes>>;
 
-/// Evaluates the first works in order, as many as there is time for. One that fails or lacks keys leaves nothing in the draft.
-fn evaluate(mut draft: Draft, works: &[Arc<Work>], run: &mut Evaluate<'_>) -> (Draft, Vec<Evaluated>) {
+/// Evaluates the first works in order, as many as there is time for. Only those with replies leave anything in the draft.
+///
+/// With `looks_ahead`, a work that lacks keys is taken to write what it would without them. The draft and all results are then
+/// void, but the later works show which keys they will need.
+fn evaluate(
+    mut draft: Draft,
+    works: &[Arc<Work>],
+    looks_ahead: bool,
+    run: &mut Evaluate<'_>,
+) -> (Draft, Vec<Evaluated>) {
     let (mut evaluated, begun) = (Vec::new(), Instant::now());
     for work in works {
         let mut own = draft.continued();
-        let changed = work.watched.iter().filter(|(key, version)| own.version(key) != **version).count();
+        let is_changed =
+            |(key, version): &(&Bytes, &u64)| own.version(key) != **version || own.has_written(key);
+        let changed = work.watched.iter().filter(is_changed).count();
         let replies: Result<Vec<Reply>> =
             work.commands.iter().map(|command| run(&mut own, command)).collect();
         let has_failed = replies.is_err();
@@ -247,8 +290,13 @@ fn evaluate(mut draft: Draft, works: &[Arc<Work>], run: &mut Evaluate<'_>) -> (D
             // The scripts before it have had a part of its time.
             Err(_) if !evaluated.is_empty() => break,
             Err(error) => Ok(Err(error)),
-            Ok(_) if !own.lacks.is_empty() => Err(own.lacks),
+            Ok(_) if !own.lacks.is_empty() => {
+                let lacks = std::mem::take(&mut own.lacks);
+                draft = if looks_ahead { own } else { draft };
+                Err(lacks)
+            }
             Ok(_) if changed > 0 => Ok(Ok(None)),
+            Ok(_) if own.reverses(&draft) => Err(BTreeSet::new()),
             Ok(replies) => {
                 draft = own;
                 Ok(Ok(Some(replies)))
@@ -259,6 +307,11 @@ fn evaluate(mut draft: Draft, works: &[Arc<Work>], run: &mut Evaluate<'_>) -> (D
         }
     }
     (draft, evaluated)
+}
+
+/// In ascending order, as the conditions of their draft are.
+fn keys_of(jobs: &[Job]) -> Vec<Bytes> {
+    jobs.iter().flat_map(|job| &job.keys).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// How many of the first jobs share a round: at least one.

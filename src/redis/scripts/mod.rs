@@ -42,7 +42,8 @@ const SOURCE_BYTES_MAX: usize = 64 << 10;
 pub(super) struct Scripts {
     cache: Cache,
     running: Arc<Semaphore>,
-    /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's.
+    /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's. A test with a
+    /// longer deadline gets up to 2 s.
     time_max: Duration,
 }
 
@@ -52,7 +53,7 @@ impl Scripts {
         options.scripts.then(|| Self {
             cache: Cache::default(),
             running: Semaphore::new(RUNNING_MAX).into(),
-            time_max: options.deadline / 3,
+            time_max: (options.deadline / 3).min(Duration::from_secs(2)),
         })
     }
 

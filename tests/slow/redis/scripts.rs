@@ -1,8 +1,6 @@
 //! Scripts: atomicity over members, and the limits of the sandbox. `tools` compares their replies with a real server's.
 
-use support::eventually_blocking;
-
-use super::client::{PATIENT, all_count, connect, start, start_three, start_with};
+use super::client::{PATIENT, all_count, connect, start, start_three};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_script_that_reads_and_writes_loses_no_update_on_any_member() {
@@ -50,7 +48,7 @@ fn a_script_that_fails_or_reaches_a_limit_changes_nothing() {
 
 #[test]
 fn an_endless_script_is_stopped_and_changes_nothing() {
-    let (alone, port) = start_with(&[]);
+    let (alone, port) = start(&[]);
     let mut client = connect(&port);
     for endless in [
         "while true do end",
@@ -64,15 +62,8 @@ fn an_endless_script_is_stopped_and_changes_nothing() {
         "local s = ('a'):rep(2^16) while true do s:upper() end",
         "local s = ('a'):rep(2^22) while true do local t = s .. s end",
     ] {
-        // A stalled machine may reach the command's deadline first. A script that went on would always reach it.
-        eventually_blocking(endless, || {
-            let reply = client.call(&["EVAL", &format!("redis.call('set', 'k', 1) do {endless} end"), "0"]);
-            if reply.contains("no time was left") {
-                return false;
-            }
-            assert!(reply.starts_with("-ERR") && reply.contains("was stopped after"), "{endless}: {reply}");
-            true
-        });
+        let reply = client.call(&["EVAL", &format!("redis.call('set', 'k', 1) do {endless} end"), "0"]);
+        assert!(reply.starts_with("-ERR") && reply.contains("was stopped after"), "{endless}: {reply}");
     }
     alone.call(&["get", "k"]).code(1);
 }
@@ -169,4 +160,13 @@ fn the_cache_evicts_the_script_that_was_used_longest_ago() {
         client.check(&format!("EVALSHA {used} 0"), ":1");
     }
     client.check(&format!("EVALSHA {unused} 0"), "-NOSCRIPT");
+}
+
+/// The counter is not the script's first key, and names a further one.
+#[tokio::test(flavor = "multi_thread")]
+async fn scripts_with_several_keys_and_derived_ones_all_count() {
+    let (cluster, ports) = start_three(&PATIENT).await;
+    let script = "local n = redis.call('incr', KEYS[2]) return redis.call('setnx', 'job:' .. n, '') == 1 and {ok = 'NEW'}";
+    let ports = [ports.clone(), ports.clone(), ports].concat();
+    assert_eq!(all_count(&cluster, &ports, &format!("EVAL \"{script}\" 2 a n"), "+NEW", 10), 0);
 }
