@@ -82,6 +82,8 @@ struct Notes {
     granted: BTreeMap<Bytes, Option<Versioned>>,
     /// No quorum has confirmed the reads.
     is_unconfirmed: bool,
+    /// The servers have not answered the latest read.
+    is_unanswered: bool,
 }
 
 impl Notes {
@@ -310,9 +312,8 @@ impl Attempt {
             false => clerk.select_at_leader(select).await,
         };
         let mut notes = self.notes();
-        // If the servers do not answer, a confirmation would only hide why.
-        notes.is_unconfirmed &=
-            matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
+        notes.is_unanswered =
+            !matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
         let ((index, selected), is_confirmed) = read?;
         (notes.is_unconfirmed, notes.granted) = (!is_confirmed, BTreeMap::new());
         if selected == Selected::Unmet {
@@ -355,7 +356,8 @@ impl Clerk {
     /// runs again. The transaction takes effect atomically and exactly once. Other side effects of `body` may repeat.
     ///
     /// After a conflict the call waits for its turn on the keys, in order of arrival, and the leader holds back other writes to them
-    /// for up to a second. So contention makes the call slower, and does not make it fail.
+    /// for up to a second. So contention only makes the call slower, unless it gets no turn: the leader is of version 0.3.0,
+    /// or this client may not write a key that `body` reads.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
@@ -432,7 +434,9 @@ impl Clerk {
                     budget.slowest = budget.slowest.max(sent.elapsed());
                 }
                 (Some(_), result) => {
-                    if attempt.confirm().await? {
+                    // A confirmation would only hide why the body has failed.
+                    let is_unanswered = result.is_err() && attempt.notes().is_unanswered;
+                    if is_unanswered || attempt.confirm().await? {
                         return result;
                     }
                     // Reads that are confirmed as they are made need no turn.
