@@ -6,12 +6,15 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use crate::codec;
-use crate::kv::{Keys, PARTS_MAX, Transact, WantedKey};
+use crate::kv::{Keys, PARTS_MAX, Transact, WINDOW_MIN, WantedKey};
 
 /// The shortest and the longest turn.
 pub const LENGTHS: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 /// How long the leader holds back the response to a client that waits for its turn. The client then asks again.
 pub const POLL: Duration = Duration::from_millis(200);
+/// A write that is held back keeps its session's window from moving. Once the session is this many sequence numbers ahead, the
+/// leader refuses it as `Busy`, and its client retries with a new number.
+pub const OUTRUN_BY: u64 = WINDOW_MIN as u64 / 2;
 /// The most ranges in a [`Cover`].
 pub const RANGES_MAX: usize = 16;
 

@@ -165,7 +165,10 @@ impl Machine {
                     None => self.calls.set_state(id, State::Ready),
                 }
             }
-            Refusal::Busy | Refusal::SessionTableFull => self.pause_longer(id),
+            Refusal::Busy | Refusal::SessionTableFull => {
+                self.give_up_outrun_number(id);
+                self.pause_longer(id);
+            }
             Refusal::AdminRequest(_) if was_void => self.refused_in_doubt(server, id, was_void, refusal),
             Refusal::AdminRequest(AdminError::UnderWay { .. }) if call.is_new() => self.pause_longer(id),
             Refusal::AdminRequest(error) if call.is_new() => self.not_supported(id, error),

@@ -9,6 +9,7 @@ use std::fmt;
 use super::CallId;
 use super::id_map::IdMap;
 use crate::kv::{RequestId, SessionId};
+use crate::wire::turn::OUTRUN_BY;
 
 /// The client's session, if one is open, and its sequence numbers.
 #[derive(Debug)]
@@ -80,6 +81,11 @@ impl Numbers {
     /// All numbers of this session below the result are resolved. For an earlier session, the value from when `number` was drawn.
     pub fn acked_below(&self, number: RequestId) -> u64 {
         if self.id == Some(number.session) { self.low() } else { number.acked_below }
+    }
+
+    /// Whether later writes have used up so much of the window that this number will soon hold them up.
+    pub fn is_outrun(&self, number: RequestId) -> bool {
+        self.id == Some(number.session) && self.next - number.sequence >= OUTRUN_BY
     }
 
     /// The call with the lowest unresolved number, which keeps the window from advancing.

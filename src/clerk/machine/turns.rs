@@ -30,6 +30,17 @@ impl Machine {
         self.insert(now, call)
     }
 
+    /// A refused write gives up a number that holds up later writes, if no attempt with that number can still be executed.
+    pub(super) fn give_up_outrun_number(&mut self, id: CallId) {
+        if let Some(Call { what: What::Write { number, .. }, doubtful: false, void: None, attempts, .. }) =
+            self.calls.get_mut(id)
+            && attempts.is_empty()
+            && let Some(outrun) = number.take_if(|number| self.numbers.is_outrun(*number))
+        {
+            self.numbers.resolved(outrun);
+        }
+    }
+
     /// The form of a read that `server` can answer, and whether that server has turns.
     pub(super) fn readable_by(&self, server: ServerId, ask: Ask) -> (Ask, bool) {
         match (ask, self.servers.is_since_0_4(server)) {

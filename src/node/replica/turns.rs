@@ -15,10 +15,10 @@ use bytes::Bytes;
 pub(super) use self::queue::Turns;
 use self::queue::{HeldWrite, KeySet};
 use super::{Asker, ClientId, Host, Replica};
-use crate::kv::{Owner, Select, Step, Wanted, pushed_under};
+use crate::kv::{Owner, RequestId, Select, Step, Wanted, pushed_under};
 use crate::raft::RoleKind;
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
-use crate::wire::turn::{Ticket, TurnRequest};
+use crate::wire::turn::{OUTRUN_BY, Ticket, TurnRequest};
 
 impl Replica {
     pub(super) fn ask_about_turn(
@@ -93,6 +93,16 @@ impl Replica {
         request: Request,
         host: &mut impl Host,
     ) {
+        if let Some(number) =
+            number_of(&request.body).filter(|it| it.sequence.saturating_sub(it.acked_below) >= OUTRUN_BY)
+        {
+            let is_outrun = |held: RequestId| {
+                held.session == number.session && number.sequence.saturating_sub(held.sequence) >= OUTRUN_BY
+            };
+            for held in self.turns.take_writes(|held| number_of(&held.request.body).is_some_and(is_outrun)) {
+                answer(Asker { client: held.client, id: held.request.id }, Err(Refusal::Busy), host);
+            }
+        }
         if matches!(request.body, Ask::WriteBatch(_)) {
             let singles = request.clone().singles();
             // The batch's other writes do not wait.
@@ -141,6 +151,16 @@ impl Replica {
     /// Refuses all that waits: this node no longer leads, or stops.
     pub(super) fn refuse_turns(&mut self, refusal: &Refusal, host: &mut impl Host) {
         self.turns.clear().into_iter().for_each(|asker| answer(asker, Err(refusal.clone()), host));
+    }
+}
+
+/// The sequence number of a request's first write.
+fn number_of(ask: &Ask) -> Option<RequestId> {
+    match ask {
+        Ask::Write(write) => Some(write.id),
+        Ask::Transact(transact) => Some(transact.id),
+        Ask::WriteBatch(batch) => Some(batch.id(0)),
+        _ => None,
     }
 }
 

@@ -224,10 +224,19 @@ impl Turns {
         if !std::mem::take(&mut self.may_release) {
             return Vec::new();
         }
-        let free = self.writes.extract_if(.., |(_, write)| !self.covered.overlaps(&write.keys));
-        let free: Vec<HeldWrite> = free.map(|(_, write)| write).collect();
-        self.write_bytes -= free.iter().map(|write| write.request.approximate_len()).sum::<usize>();
+        let covered = std::mem::take(&mut self.covered);
+        let free = self.take_writes(|write| !covered.overlaps(&write.keys));
+        self.covered = covered;
         free
+    }
+
+    /// Takes the held writes that are `wanted`.
+    pub(super) fn take_writes(&mut self, wanted: impl Fn(&HeldWrite) -> bool) -> Vec<HeldWrite> {
+        let taken: Vec<HeldWrite> =
+            self.writes.extract_if(.., |(_, write)| wanted(write)).map(|(_, write)| write).collect();
+        self.write_bytes -= taken.iter().map(|write| write.request.approximate_len()).sum::<usize>();
+        self.may_claim |= !taken.is_empty();
+        taken
     }
 
     /// Gives their keys to the turns that wait for nothing earlier. Returns whether there were any: [`Self::settle_at`] must follow.
