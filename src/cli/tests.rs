@@ -147,7 +147,7 @@ fn a_refused_argument_is_named_with_what_would_do() {
         ("raftmap serve --id 1 --dir d --listen 127.0.0.1:1 --max-raft-state 1XB", "`1XB` is not a size"),
         (
             "raftmap bench --servers 127.0.0.1:1 --op scan",
-            "[possible values: put, append, get, add, transfer, follow, lock]",
+            "[possible values: put, append, get, add, transfer, follow, lock, put-for]",
         ),
         ("raftmap demo --nodes 0", "0 is not in 1..=9"),
         ("raftmap demo --clients 257", "257 is not in 1..=256"),
