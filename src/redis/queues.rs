@@ -49,10 +49,19 @@ impl<T> Queues<T> {
         found.is_none().then_some(id)
     }
 
+    /// Takes the waiting items that are `wanted` now, beside those that were taken last.
+    pub(super) fn take_early(&mut self, id: QueueId, wanted: impl FnMut(&mut T) -> bool) -> Vec<T> {
+        self.queues
+            .get_mut(&id)
+            .map(|queue| queue.waiting.extract_if(.., wanted).collect())
+            .unwrap_or_default()
+    }
+
     /// The waiting items, now that those taken before are finished. `None`: the queue has ended.
     pub(super) fn take(&mut self, id: QueueId) -> Option<Vec<T>> {
         let queue = self.queues.get_mut(&id)?;
-        for key in queue.claimed.drain(..queue.taken) {
+        let finished = if queue.waiting.is_empty() { queue.claimed.len() } else { queue.taken };
+        for key in queue.claimed.drain(..finished) {
             match self.by_key.get_mut(&key) {
                 Some((_, claims @ 2..)) => *claims -= 1,
                 Some(_) | None => _ = self.by_key.remove(&key),
@@ -78,6 +87,7 @@ mod tests {
         assert_eq!(queues.take(id), Some(vec![1]));
         assert_eq!(queues.push(2, vec!["b".into(), "total".into()]), None);
         assert_eq!(queues.take(id), Some(vec![2]));
+        assert_eq!((queues.push(4, vec!["total".into()]), queues.take_early(id, |_| true)), (None, vec![4]));
         let other = queues.push(3, vec!["a".into()]).expect("the first item is finished");
         assert_eq!((queues.take(id), queues.take(other), queues.take(other)), (None, Some(vec![3]), None));
         assert!(queues.queues.is_empty() && queues.by_key.is_empty());

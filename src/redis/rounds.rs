@@ -13,7 +13,7 @@ use super::Scripts;
 use super::commands::{Command, Kind};
 use super::database::Database;
 use super::draft::{Draft, Evaluate};
-use super::queues::Queues;
+use super::queues::{QueueId, Queues};
 use super::resp::Reply;
 use crate::{Clerk, Error, Result, Transacted, Turn};
 
@@ -99,21 +99,22 @@ impl Rounds {
             watched: watched.clone(),
             cluster: bound.map(Clerk::cluster_changes),
         });
-        let (mut job, clerk) =
-            (Job { work, keys, end, done }, bound.cloned().unwrap_or_else(|| self.root.with_one_cluster()));
+        let (mut jobs, clerk) = (
+            vec![Job { work, keys, end, done }],
+            bound.cloned().unwrap_or_else(|| self.root.with_one_cluster()),
+        );
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
-        if job.keys.is_empty() {
-            let Round::Done(mut results) = self.round(&clerk, std::slice::from_mut(&mut job), None).await?
-            else {
+        if jobs.iter().all(|job| job.keys.is_empty()) {
+            let Round::Done(mut results) = self.round(&clerk, &mut jobs, None, None).await? else {
                 return Err(too_late());
             };
             if let Some(result) = results.pop().flatten() {
                 return result;
             }
         }
-        match may_write(&job) {
-            true => self.enqueue(job),
-            false => self.finish(&clerk, [job].into()).await,
+        match jobs.iter().any(may_write) {
+            true => jobs.into_iter().for_each(|job| self.enqueue(job)),
+            false => self.finish(&clerk, jobs.into(), None).await,
         }
         result.await.unwrap_or(Err(Error::RuntimeEnded))
     }
@@ -126,7 +127,7 @@ impl Rounds {
         tokio::spawn(async move {
             let next = || lock(&rounds.waiting).take(queue);
             while let Some(jobs) = next() {
-                rounds.finish(&rounds.root.with_one_cluster(), jobs.into()).await;
+                rounds.finish(&rounds.root.with_one_cluster(), jobs.into(), Some(queue)).await;
             }
         });
     }
@@ -147,7 +148,7 @@ impl Rounds {
     }
 
     /// Runs rounds until each of the jobs has its result.
-    async fn finish(&self, clerk: &Clerk, jobs: VecDeque<Job>) {
+    async fn finish(&self, clerk: &Clerk, jobs: VecDeque<Job>, queue: Option<QueueId>) {
         let is_here = |job: &Job| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
         let (mut jobs, of_other_cluster): (VecDeque<Job>, VecDeque<Job>) =
             jobs.into_iter().partition(is_here);
@@ -156,7 +157,9 @@ impl Rounds {
         while !jobs.is_empty() {
             let count = fitting(&jobs).min(most);
             let mut taken: Vec<Job> = jobs.drain(..count).collect();
-            let results = match self.round(clerk, &mut taken, turn).await {
+            // Jobs that are left over go before new ones.
+            let open_to = queue.filter(|_| jobs.is_empty() && most >= ROUND_MAX.0);
+            let results = match self.round(clerk, &mut taken, turn, open_to).await {
                 Ok(Round::Done(results)) => {
                     most += 1;
                     results
@@ -168,14 +171,14 @@ impl Rounds {
                     Vec::new()
                 }
                 Ok(Round::Late) => taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect(),
-                Err(error) if count == 1 => vec![Some(Err(error))],
+                Err(error) if taken.len() == 1 => vec![Some(Err(error))],
                 // Both mean that the outcome is unknown.
                 Err(Error::Unknown(_) | Error::SessionExpired) => {
                     taken.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
                 }
                 // Nothing was applied. The error may concern only one of them, or their size together.
                 Err(_) => {
-                    most = if taken.iter().any(is_late) { most } else { count / 2 };
+                    most = if taken.iter().any(is_late) { most } else { taken.len() / 2 };
                     taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect()
                 }
             };
@@ -192,7 +195,14 @@ impl Rounds {
     }
 
     /// Reads the jobs' keys, within a turn of this length if one is given, evaluates the jobs in order, and commits.
-    async fn round(&self, clerk: &Clerk, jobs: &mut [Job], turn: Option<Duration>) -> Result<Round> {
+    /// The jobs that reach the queue `open_to` before the turn begins are added, if they need no other keys.
+    async fn round(
+        &self,
+        clerk: &Clerk,
+        jobs: &mut Vec<Job>,
+        turn: Option<Duration>,
+        open_to: Option<QueueId>,
+    ) -> Result<Round> {
         let Some(end) = jobs.iter().map(|job| job.end).min() else { return Ok(Round::Done(Vec::new())) };
         let in_time = || clerk.with_deadline(end - Instant::now());
         let in_database = || in_time().within(&self.database.prefix);
@@ -207,6 +217,15 @@ impl Rounds {
             Some(length) => in_database().turn(&keys, &[], length).await?,
             None => None,
         };
+        if let Some(queue) = open_to.filter(|_| turn.is_some()) {
+            let mut room = 0..ROUND_MAX.0.saturating_sub(jobs.len());
+            let is_covered = |job: &Job| {
+                job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
+            };
+            jobs.extend(
+                lock(&self.waiting).take_early(queue, |job| is_covered(job) && room.next().is_some()),
+            );
+        }
         let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
         let needs_lua =
             jobs.iter().flat_map(|job| &job.work.commands).any(|command| command.kind.needs_lua());
