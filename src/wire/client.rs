@@ -279,11 +279,12 @@ impl Response {
         (self.id..=u64::MAX).zip(written.chain(transacted).chain(single)).map(|(id, body)| Self { id, body })
     }
 
-    /// Whether this is the result of a write or of a `get`, and short enough for a pack. Other responses are rare or long.
+    /// Whether this is the result of a write or of a read of some keys, and short enough for a pack. Other responses are rare or long.
     pub fn suits_a_pack(&self) -> bool {
         match &self.body {
             Ok(Answer::Got { found: Some(found), .. }) => found.value.len() < super::pack::MESSAGE_MAX,
             Ok(Answer::Got { found: None, .. }) => true,
+            Ok(Answer::Selected { selected, .. }) => selected.bytes() < super::pack::MESSAGE_MAX,
             _ => self.proves_session(),
         }
     }
