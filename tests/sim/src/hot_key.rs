@@ -58,8 +58,12 @@ impl HotKey {
 impl Setup {
     /// A world whose members all have turns, and whose clients contend for one key.
     pub fn with_hot_key(seed: u64, calm: Calm) -> Self {
-        let has_recipes =
-            |setup: &Self| setup.recipes && setup.speaks == Speaks::Second && setup.operator.is_none();
+        let has_recipes = |setup: &Self| {
+            setup.recipes
+                && setup.packs.is_none()
+                && setup.speaks == Speaks::Second
+                && setup.operator.is_none()
+        };
         let mut setup = (64 * seed..).map(Self::draw).find(has_recipes).expect("some worlds have them");
         setup.hot_key = Some(calm);
         if calm == Calm::Always {
