@@ -250,7 +250,12 @@ def outages(real: Real) -> list[Case]:
             32,
             "DiskFullSoon! DiskFillsUp",
         ),
-        ("a new member never gets its vote", [Story([real.members[0]], 80).set([1], "voters", 1)], 61, "SoleVoter"),
+        (
+            "a new member never gets its vote",
+            [Story([real.members[0]], 80).set([1], "voters", 1)],
+            61,
+            "SoleVoter",
+        ),
         ("a disk has no room for a snapshot", [three().set([2], "disk_free_bytes", 1e6, 0)], 1, "DiskLow"),
     ]
 
