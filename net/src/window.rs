@@ -1,7 +1,7 @@
 //! The receive window of a client's connection, which grows while it limits the client.
 //!
 //! A window lets so many bytes arrive in each round trip, and the node must be able to hold them all. So each byte beyond the
-//! narrow window is paid for with credit that all connections share. Without credit a window stays as it is, and nobody waits.
+//! narrow window is paid for with credit that all connections share. Without credit a window stays as it is, and no client waits.
 //! QUIC cannot take back what it has granted: a window that narrows returns its credit once that much has been read.
 
 use std::sync::Arc;
