@@ -85,7 +85,7 @@ impl Numbers {
 
     /// Whether later writes have used up so much of the window that this number will soon hold them up.
     pub fn is_outrun(&self, number: RequestId) -> bool {
-        self.id == Some(number.session) && self.next - number.sequence >= OUTRUN_BY
+        self.id == Some(number.session) && self.next.saturating_sub(number.sequence) >= OUTRUN_BY
     }
 
     /// The call with the lowest unresolved number, which keeps the window from advancing.

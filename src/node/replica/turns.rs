@@ -99,7 +99,9 @@ impl Replica {
             let is_outrun = |held: RequestId| {
                 held.session == number.session && number.sequence.saturating_sub(held.sequence) >= OUTRUN_BY
             };
-            for held in self.turns.take_writes(|held| number_of(&held.request.body).is_some_and(is_outrun)) {
+            for held in self.turns.take_writes(|held| {
+                held.owner == owner && number_of(&held.request.body).is_some_and(is_outrun)
+            }) {
                 answer(Asker { client: held.client, id: held.request.id }, Err(Refusal::Busy), host);
             }
         }
