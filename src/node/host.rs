@@ -48,9 +48,9 @@ pub enum Input {
     },
     /// The network reports a handshake, the end of a connection, or a note.
     Link(PeerEvent),
-    /// The leader's response to [`Host::ask_leader`].
+    /// The leader's response to [`MembershipEffects::ask_leader`].
     Answered(LeaderAnswer),
-    /// Who answers at an address: the result of [`Host::probe`], or of the probe that precedes a join request.
+    /// Who answers at an address: the result of [`MembershipEffects::probe`], or of the probe that precedes a join request.
     Probed(Address, Responder),
     /// A client request.
     Client {
@@ -70,7 +70,7 @@ pub enum Input {
         /// When it is wanted.
         condition: Compact,
     },
-    /// The log writer has ended the step of [`Host::reclaim`].
+    /// The log writer has ended the step of [`Effects::reclaim`].
     Reclaimed {
         /// How it ended.
         outcome: Reclaimed,
@@ -221,9 +221,16 @@ pub enum Timed {
     Sync,
 }
 
-/// The replica's side effects. No method may block, except [`submit_at_once`](Self::submit_at_once), and [`store`](Self::store)
-/// and [`store_anchor`](Self::store_anchor) for the few files that they make durable.
-pub trait Host {
+/// Everything that a replica needs from outside.
+pub trait Host: Effects + MembershipEffects + Observation {}
+
+impl<H: Effects + MembershipEffects + Observation> Host for H {}
+
+/// The replica's side effects. No method may block, except [`submit_at_once`](Self::submit_at_once), and
+/// [`store_anchor`](Self::store_anchor) for the file that it makes durable.
+///
+/// No effect does nothing by default, so a host cannot omit one unnoticed.
+pub trait Effects {
     /// Sends a message to a member, now. It may be lost.
     fn send(&mut self, outbound: Outbound);
     /// Gives a batch to the log writer, in order; answered by [`Input::Durable`].
@@ -233,11 +240,7 @@ pub trait Host {
         self.submit(number, batch);
     }
     /// Gives the log writer a step of a compaction; answered by [`Input::Reclaimed`].
-    fn reclaim(&mut self, _step: Reclaim) {}
-    /// The free bytes on the disk, if they can be found out.
-    fn free_bytes(&self) -> Option<u64> {
-        None
-    }
+    fn reclaim(&mut self, step: Reclaim);
     /// Responds to a client. The response is lost if the client has disconnected.
     fn reply(&mut self, client: ClientId, response: Response);
     /// As [`reply`](Self::reply) for each response, in order.
@@ -246,59 +249,68 @@ pub trait Host {
     }
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
-    fn lend(&mut self, _lent: Option<Lent>) {}
-    /// The number of reads that lent maps have served, for metrics only.
-    fn lent_reads(&self) -> u64 {
-        0
-    }
+    fn lend(&mut self, lent: Option<Lent>);
     /// Starts a background job.
     fn start(&mut self, job: Job);
     /// Lets the snapshot that is being written pause once, in favour of the log.
-    fn pause_snapshot(&mut self) {}
+    fn pause_snapshot(&mut self);
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);
     /// A new configuration is in effect, committed or not: its revoked keys are refused from now on.
-    fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn configuration(&mut self, configuration: &Arc<Configuration>);
     /// The leader or the configuration may have changed.
-    fn view(&mut self, _view: ClusterView) {}
-    /// Handshakes are answered from this admission from now on, and its addresses are dialled.
-    fn admission(&mut self, _admission: &Arc<Admission>) {}
-    /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
-    fn note(&mut self, _to: NodeId, _note: Note) {}
-    /// Closes the connection to a member, and sends it the reason.
-    fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
-    /// Ends all connections to members, so that each gets a new handshake.
-    fn reconnect(&mut self) {}
-    /// Sends a request to the current leader. The response, if any, arrives as [`Input::Answered`].
-    fn ask_leader(&mut self, _question: Question) {}
-    /// Dials an address, to find out who answers there. The result arrives as [`Input::Probed`].
-    fn probe(&mut self, _address: Address) {}
-    /// Writes one of the files beside the log.
-    ///
-    /// # Errors
-    /// A file that must be durable on return was not written.
-    fn store(&mut self, _file: StateFile) -> Result<(), NotStored> {
-        Ok(())
-    }
+    fn view(&mut self, view: ClusterView);
     /// Makes the relation of log time to the wall clock durable. `false`: the disk is full.
     ///
     /// # Errors
     /// The disk has failed.
-    fn store_anchor(&mut self, _anchor: Anchor) -> Result<bool, StopReason> {
-        Ok(true)
+    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason>;
+    /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
+    fn forgot(&mut self, why: &str);
+}
+
+/// The side effects of [`Membership`](super::membership::Membership). No method may block, except [`store`](Self::store) for
+/// the few files that it makes durable.
+pub trait MembershipEffects {
+    /// Handshakes are answered from this admission from now on, and its addresses are dialled.
+    fn admission(&mut self, admission: &Arc<Admission>);
+    /// Sends a note to a connected member whose handshake had an extension. It is lost only with the connection.
+    fn note(&mut self, to: NodeId, note: Note);
+    /// Closes the connection to a member, and sends it the reason.
+    fn disconnect(&mut self, peer: NodeId, why: &str);
+    /// Ends all connections to members, so that each gets a new handshake.
+    fn reconnect(&mut self);
+    /// Sends a request to the current leader. The response, if any, arrives as [`Input::Answered`].
+    fn ask_leader(&mut self, question: Question);
+    /// Dials an address, to find out who answers there. The result arrives as [`Input::Probed`].
+    fn probe(&mut self, address: Address);
+    /// Writes one of the files beside the log.
+    ///
+    /// # Errors
+    /// A file that must be durable on return was not written.
+    fn store(&mut self, file: StateFile) -> Result<(), NotStored>;
+    /// Deletes the files that a repair has quarantined.
+    fn delete_quarantine(&mut self);
+}
+
+/// Measurements of the machine and of the components outside the replica. No method may block. By default nothing is known.
+pub trait Observation {
+    /// The free bytes on the disk, if they can be found out.
+    fn free_bytes(&self) -> Option<u64> {
+        None
+    }
+    /// The number of reads that lent maps have served, for metrics only.
+    fn lent_reads(&self) -> u64 {
+        0
     }
     /// Milliseconds since 1970. Read only by a private map whose TTLs run by the wall clock.
     fn wall_clock_ms(&self) -> Option<u64> {
         None
     }
-    /// Deletes the files that a repair has quarantined.
-    fn delete_quarantine(&mut self) {}
     /// The bytes received so far of an incoming snapshot, and its length.
     fn snapshot_progress(&self) -> Option<(u64, u64)> {
         None
     }
-    /// Records that this data directory has lost state that peers remember, so that the next start treats it as damaged.
-    fn forgot(&mut self, _why: &str) {}
     /// Whether this configuration keeps working once the key is revoked. The error says why not.
     fn may_revoke(&self, _key: [u8; 32], _configuration: &Configuration) -> Result<(), String> {
         Ok(())

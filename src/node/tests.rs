@@ -7,20 +7,23 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use raftmap_storage::Reclaim;
 use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, HardState, Index, Membership, NodeId, Position, Term,
 };
 
-use super::membership::PeerEvent;
+use super::host::{Effects, MembershipEffects, Observation};
+use super::membership::files::{NotStored, StateFile};
 use super::membership::tests::Plan;
-use super::replica::{
-    Advanced, Anchor, ClientId, Durable, Host, Input, Job, LogGrowth, Replica, ReplicaConfig,
-};
+use super::membership::{Admission, PeerEvent, Question};
+use super::monitor::ClusterView;
+use super::replica::{Advanced, Anchor, ClientId, Durable, Input, Job, LogGrowth, Replica, ReplicaConfig};
 use super::stop::StopReason;
+use crate::clerk::machine::Lent;
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
-use crate::raft::membership::configuration::{ANY_DISK, Configuration};
+use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use crate::raft::{
     BatchNumber, Body, Config, Incarnation, Message, Outbound, Raft, Restored, RoleKind, SoftState, Start,
 };
@@ -48,13 +51,13 @@ const TICK: Duration = Duration::from_millis(10);
 
 /// What one replica did.
 #[derive(Default)]
-struct Tray {
+pub(super) struct Tray {
     /// From which disk it speaks; any, unless a test is about that.
     disk: DiskId,
     sent: VecDeque<Outbound>,
     /// Given to the disk and not durable yet.
     submitted: VecDeque<BatchNumber>,
-    replies: Vec<Response>,
+    pub(super) replies: Vec<Response>,
     jobs: Vec<Job>,
     /// The snapshot that was written last.
     written: Option<(Image, Arc<Configuration>)>,
@@ -70,7 +73,7 @@ struct Tray {
     anchors: Vec<Anchor>,
 }
 
-impl Host for Tray {
+impl Effects for Tray {
     fn send(&mut self, outbound: Outbound) {
         self.sent.push_back(outbound);
     }
@@ -93,25 +96,44 @@ impl Host for Tray {
 
     fn changed(&mut self, _state: SoftState) {}
 
-    fn memory(&self) -> Option<u64> {
-        self.memory
-    }
-
-    fn note(&mut self, to: NodeId, note: Note) {
-        self.notes.push((to, note));
-    }
-
-    fn wall_clock_ms(&self) -> Option<u64> {
-        self.wall_ms
-    }
-
     fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
         self.anchors.push(anchor);
         Ok(true)
     }
 
+    fn reclaim(&mut self, _step: Reclaim) {}
+    fn lend(&mut self, _lent: Option<Lent>) {}
+    fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn view(&mut self, _view: ClusterView) {}
+    fn forgot(&mut self, _why: &str) {}
+}
+
+impl MembershipEffects for Tray {
+    fn note(&mut self, to: NodeId, note: Note) {
+        self.notes.push((to, note));
+    }
+
     fn reconnect(&mut self) {
         self.reconnects += 1;
+    }
+
+    fn admission(&mut self, _admission: &Arc<Admission>) {}
+    fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
+    fn ask_leader(&mut self, _question: Question) {}
+    fn probe(&mut self, _address: Address) {}
+    fn store(&mut self, _file: StateFile) -> Result<(), NotStored> {
+        Ok(())
+    }
+    fn delete_quarantine(&mut self) {}
+}
+
+impl Observation for Tray {
+    fn wall_clock_ms(&self) -> Option<u64> {
+        self.wall_ms
+    }
+
+    fn memory(&self) -> Option<u64> {
+        self.memory
     }
 }
 

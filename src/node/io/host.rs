@@ -15,12 +15,13 @@ use super::peers::PeerOutput;
 use super::reachability::Reachability;
 use super::state_files::StateFiles;
 use crate::clerk::machine::Lent;
+use crate::node::host::{Effects, MembershipEffects, Observation};
 use crate::node::log::threads::WriterHandle;
 use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::revocation;
 use crate::node::membership::{Admission, Question};
 use crate::node::monitor::ClusterView;
-use crate::node::replica::{Anchor, ClientId, Host, Job, Timed};
+use crate::node::replica::{Anchor, ClientId, Job, Timed};
 use crate::node::shared::{Shared, lock};
 use crate::node::snapshot::jobs::JobSender;
 use crate::node::snapshot::receive::{Gauge, Progress};
@@ -64,7 +65,48 @@ impl<F: Fs> LiveHost<F> {
     }
 }
 
-impl<F: Fs> Host for LiveHost<F> {
+impl<F: Fs> Effects for LiveHost<F> {
+    fn send(&mut self, outbound: Outbound) {
+        self.peers.as_ref().inspect(|peers| peers.send(&outbound));
+    }
+
+    fn submit(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit(number, batch);
+    }
+
+    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
+        self.writer.submit_at_once(number, batch);
+    }
+
+    fn reclaim(&mut self, step: Reclaim) {
+        self.writer.reclaim(step);
+    }
+
+    fn reply(&mut self, client: ClientId, response: Response) {
+        self.shared.clients.reply(client, response);
+    }
+
+    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
+        self.shared.clients.reply_all(responses);
+    }
+
+    fn lend(&mut self, lent: Option<Lent>) {
+        self.shared.shelf.put(lent);
+    }
+
+    fn start(&mut self, job: Job) {
+        self.jobs.start(job);
+    }
+
+    fn pause_snapshot(&mut self) {
+        self.jobs.pause_snapshot();
+    }
+
+    fn changed(&mut self, state: SoftState) {
+        tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
+        self.soft.send_replace(state);
+    }
+
     fn configuration(&mut self, configuration: &Arc<Configuration>) {
         self.network().inspect(|peers| peers.revoke(&configuration.revoked));
     }
@@ -75,10 +117,16 @@ impl<F: Fs> Host for LiveHost<F> {
         }
     }
 
-    fn timed(&mut self, what: Timed, took: Duration) {
-        self.shared.timings.of(what).record(took);
+    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
+        self.files.store_anchor(anchor).map_err(StopReason::Storage)
     }
 
+    fn forgot(&mut self, why: &str) {
+        self.files.note_rollback(why);
+    }
+}
+
+impl<F: Fs> MembershipEffects for LiveHost<F> {
     fn admission(&mut self, admission: &Arc<Admission>) {
         self.shared.set_admission(admission);
         self.network().inspect(|peers| dial(peers, admission));
@@ -118,18 +166,24 @@ impl<F: Fs> Host for LiveHost<F> {
         Ok(())
     }
 
-    fn store_anchor(&mut self, anchor: Anchor) -> Result<bool, StopReason> {
-        self.files.store_anchor(anchor).map_err(StopReason::Storage)
-    }
-
-    fn wall_clock_ms(&self) -> Option<u64> {
-        Some(super::private_files::wall_clock_ms())
-    }
-
     fn delete_quarantine(&mut self) {
         let files = self.files.clone();
         // Detached: nothing waits for the deletion. Without a thread, the next start deletes the files.
         let _detached = std::thread::Builder::new().spawn(move || files.delete_quarantine());
+    }
+}
+
+impl<F: Fs> Observation for LiveHost<F> {
+    fn free_bytes(&self) -> Option<u64> {
+        self.files.free_bytes()
+    }
+
+    fn lent_reads(&self) -> u64 {
+        self.shared.shelf.reads()
+    }
+
+    fn wall_clock_ms(&self) -> Option<u64> {
+        Some(super::private_files::wall_clock_ms())
     }
 
     fn snapshot_progress(&self) -> Option<(u64, u64)> {
@@ -141,65 +195,16 @@ impl<F: Fs> Host for LiveHost<F> {
         revocation::check(key, configuration, peers.own_key(), &peers.keys())
     }
 
-    fn forgot(&mut self, why: &str) {
-        self.files.note_rollback(why);
-    }
-
-    fn send(&mut self, outbound: Outbound) {
-        self.peers.as_ref().inspect(|peers| peers.send(&outbound));
-    }
-
-    fn submit(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit(number, batch);
-    }
-
-    fn submit_at_once(&mut self, number: BatchNumber, batch: Batch) {
-        self.writer.submit_at_once(number, batch);
-    }
-
-    fn reclaim(&mut self, step: Reclaim) {
-        self.writer.reclaim(step);
-    }
-
-    fn free_bytes(&self) -> Option<u64> {
-        self.files.free_bytes()
-    }
-
-    fn reply(&mut self, client: ClientId, response: Response) {
-        self.shared.clients.reply(client, response);
-    }
-
-    fn reply_all(&mut self, responses: Vec<(ClientId, Response)>) {
-        self.shared.clients.reply_all(responses);
-    }
-
-    fn lend(&mut self, lent: Option<Lent>) {
-        self.shared.shelf.put(lent);
-    }
-
-    fn lent_reads(&self) -> u64 {
-        self.shared.shelf.reads()
-    }
-
-    fn start(&mut self, job: Job) {
-        self.jobs.start(job);
-    }
-
-    fn pause_snapshot(&mut self) {
-        self.jobs.pause_snapshot();
-    }
-
-    fn changed(&mut self, state: SoftState) {
-        tracing::info!(term = %state.term, role = ?state.role, leader = ?state.leader, "role");
-        self.soft.send_replace(state);
-    }
-
     fn memory(&self) -> Option<u64> {
         self.memory_at_start.take().or_else(|| crate::node::start::memory::usable(self.memory))
     }
 
     fn time(&self) -> Duration {
         self.started.elapsed()
+    }
+
+    fn timed(&mut self, what: Timed, took: Duration) {
+        self.shared.timings.of(what).record(took);
     }
 
     fn node_info(&self) -> NodeInfo {

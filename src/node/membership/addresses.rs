@@ -20,7 +20,7 @@ use raftmap_storage::types::NodeId;
 use super::Membership;
 use super::admission::can_be_dialled;
 use super::peers::Contact;
-use crate::node::host::Host;
+use crate::node::host::MembershipEffects;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{ANY_DISK, Address, ClusterUuid, MEMBERS_MAX};
 use crate::raft::membership::request::{AdminError, Joiner};
@@ -113,7 +113,7 @@ impl AddressBook {
 /// Probing.
 impl Membership {
     /// Starts the probes that are due, and logs the addresses that have turned out wrong.
-    pub(super) fn tend_addresses(&mut self, host: &mut impl Host) {
+    pub(super) fn tend_addresses(&mut self, host: &mut impl MembershipEffects) {
         if self.now < self.addresses.next_look || self.addresses.listen.is_none() {
             return;
         }
@@ -139,7 +139,7 @@ impl Membership {
     }
 
     /// A probe has ended.
-    pub fn probed(&mut self, address: Address, responder: Responder, host: &mut impl Host) {
+    pub fn probed(&mut self, address: Address, responder: Responder, host: &mut impl MembershipEffects) {
         self.note_probed(&address, &responder);
         let probe = self.addresses.probe(address);
         probe.misses =
@@ -151,7 +151,7 @@ impl Membership {
     }
 
     /// A peer has connected. It may have moved, also to an address at which nobody answered before.
-    pub fn probe_again(&mut self, peer: NodeId, host: &mut impl Host) {
+    pub fn probe_again(&mut self, peer: NodeId, host: &mut impl MembershipEffects) {
         let of_peer = self.claims().into_iter().filter(|claim| claim.id == peer);
         for address in of_peer.map(|claim| claim.address.clone()).collect::<Vec<_>>() {
             self.addresses.probes.remove(&address);

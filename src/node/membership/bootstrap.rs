@@ -26,7 +26,7 @@ use super::admission::Admission;
 use super::files::{ClusterRecord, NotStored, StateFile};
 use super::peers::Contact;
 use crate::config::ticks;
-use crate::node::host::Host;
+use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::Raft;
 use crate::raft::Version;
@@ -107,7 +107,7 @@ fn older(admission: &Admission) -> Vec<NodeId> {
 
 impl Membership {
     /// Bootstraps an empty log, or records that this node never will, once that is decided.
-    pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl Host) {
+    pub(super) fn bootstrap_or_join(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         if raft.has_begun() {
             self.bootstraps_at = None;
             return;
@@ -151,7 +151,7 @@ impl Membership {
         self.bootstraps_at = None;
     }
 
-    fn begin(&mut self, voters: BTreeSet<NodeId>, raft: &mut Raft, host: &mut impl Host) {
+    fn begin(&mut self, voters: BTreeSet<NodeId>, raft: &mut Raft, host: &mut impl MembershipEffects) {
         self.bootstraps_at = None;
         self.bootstrapped_alone = voters.len() == 1;
         if let Err(error) = raft.bootstrap(&Bootstrap { voters, ..self.bootstrap.clone() }) {
@@ -181,7 +181,12 @@ impl Membership {
     ///
     /// # Errors
     /// Why nothing was done.
-    pub fn request_init(&mut self, init: Init, raft: &mut Raft, host: &mut impl Host) -> Result<(), String> {
+    pub fn request_init(
+        &mut self,
+        init: Init,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) -> Result<(), String> {
         let own = self.admission.incarnation();
         if self.state(raft) != BootstrapState::AwaitsInit {
             return Err(format!("node {} does not wait for init", own.id));
@@ -224,7 +229,7 @@ impl Membership {
     }
 
     /// Takes the next step towards a configuration in which all initial members vote.
-    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl Host) {
+    pub(super) fn add_initial_members(&mut self, raft: &mut Raft, host: &mut impl MembershipEffects) {
         let Some(init) = self.init() else { return };
         let (own, settled) = (self.admission.incarnation(), raft.settled_configuration());
         let has_others = settled.voters().any(|voter| voter.id != own.id);

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use super::Membership;
 use super::admission::{Admission, Cause, Refusal};
 use super::peers::Contact;
-use crate::node::host::Host;
+use crate::node::host::MembershipEffects;
 use crate::raft::membership::configuration::{ClusterUuid, MEMBERS_MAX};
 
 /// Ticks after which a cluster that was not dialled again may be gone.
@@ -52,7 +52,7 @@ impl Admission {
 
 impl Membership {
     /// This node has dialled a peer that it would admit.
-    pub(super) fn note_dialled(&mut self, contact: &Contact, host: &mut impl Host) {
+    pub(super) fn note_dialled(&mut self, contact: &Contact, host: &mut impl MembershipEffects) {
         let has_room = !self.admission.log.has_begun() && self.admission.dialled.len() < MEMBERS_MAX;
         let Some(id) = contact.handshake.cluster_id().filter(|_| has_room) else { return };
         let now = self.now;

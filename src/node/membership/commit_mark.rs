@@ -9,7 +9,7 @@ use raftmap_storage::types::{Entry, Index, NodeId, Term};
 
 use super::Membership;
 use super::files::StateFile;
-use crate::node::host::Host;
+use crate::node::host::MembershipEffects;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::{Body, EvictedEntries, Incarnation, Lookup, Message, Raft, RoleKind};
 use crate::wire::cluster::CommitMark;
@@ -61,18 +61,18 @@ impl Membership {
         }
     }
 
-    pub(super) fn write_commit_mark(&mut self, raft: &Raft, host: &mut impl Host) {
+    pub(super) fn write_commit_mark(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         if self.now.is_multiple_of(WRITE_EVERY) {
             self.store_commit_mark(false, raft, host);
         }
     }
 
     /// Syncs the mark at a graceful shutdown.
-    pub fn stop(&mut self, raft: &Raft, host: &mut impl Host) {
+    pub fn stop(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         self.store_commit_mark(true, raft, host);
     }
 
-    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl Host) {
+    fn store_commit_mark(&mut self, sync: bool, raft: &Raft, host: &mut impl MembershipEffects) {
         let marks = &mut self.marks;
         let is_durable = |mark: &CommitMark| mark.position.index <= raft.durable();
         let durable = marks.applied.filter(is_durable).or(marks.next.filter(is_durable));
@@ -98,7 +98,7 @@ impl Membership {
     }
 
     /// Asks a peer to confirm the mark. Returns whether this node needs the response before it follows that peer.
-    pub fn awaits_confirmation(&self, peer: NodeId, host: &mut impl Host) -> bool {
+    pub fn awaits_confirmation(&self, peer: NodeId, host: &mut impl MembershipEffects) -> bool {
         let mark = self.unconfirmed_by(peer);
         mark.into_iter().for_each(|mark| host.note(peer, Note::Compare(mark)));
         mark.is_some()
@@ -109,7 +109,7 @@ impl Membership {
         &mut self,
         from: Incarnation,
         message: Message,
-        host: &mut impl Host,
+        host: &mut impl MembershipEffects,
     ) -> Option<Message> {
         let Some(mark) = self.marks.unconfirmed else { return Some(message) };
         let leads = matches!(message.body, Body::Append(_) | Body::Heartbeat { .. })
@@ -128,7 +128,7 @@ impl Membership {
         &mut self,
         raft: &Raft,
         evicted: &mut dyn EvictedEntries,
-        host: &mut impl Host,
+        host: &mut impl MembershipEffects,
     ) {
         let asked = self.admission.peers.iter().filter_map(|(id, peer)| Some((id, peer.asks_about?)));
         for (peer, mark) in asked.collect::<Vec<_>>() {
@@ -163,7 +163,7 @@ impl Membership {
         leader: NodeId,
         term: Term,
         mark: CommitMark,
-        host: &mut impl Host,
+        host: &mut impl MembershipEffects,
     ) {
         if self.unconfirmed_by(leader) != Some(mark) || term < mark.position.term {
             return;

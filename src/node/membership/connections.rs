@@ -8,7 +8,7 @@ use super::admission::{Cause, Refusal};
 use super::files::{PeerStart, StateFile};
 use super::peers::{Connection, Contact, Peer};
 use super::{Membership, legacy};
-use crate::node::host::Host;
+use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::Address;
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
@@ -45,7 +45,7 @@ impl Membership {
         event: PeerEvent,
         raft: &mut Raft,
         evicted: &mut dyn EvictedEntries,
-        host: &mut impl Host,
+        host: &mut impl MembershipEffects,
     ) {
         if let PeerEvent::Connected(contact) | PeerEvent::Refused(contact, _) | PeerEvent::Dialled(contact) =
             &event
@@ -70,7 +70,12 @@ impl Membership {
     }
 
     /// The message, if it may be passed to Raft.
-    pub fn screen(&mut self, from: Incarnation, message: Message, host: &mut impl Host) -> Option<Message> {
+    pub fn screen(
+        &mut self,
+        from: Incarnation,
+        message: Message,
+        host: &mut impl MembershipEffects,
+    ) -> Option<Message> {
         if self.hears(from.id) { self.unless_unconfirmed(from, message, host) } else { None }
     }
 
@@ -86,7 +91,7 @@ impl Membership {
         self.replaced.contains(&member)
     }
 
-    fn connected(&mut self, contact: Contact, raft: &mut Raft, host: &mut impl Host) {
+    fn connected(&mut self, contact: Contact, raft: &mut Raft, host: &mut impl MembershipEffects) {
         let (id, hello) = (contact.id, contact.hello());
         let max_protocol = hello.protocol_max;
         let peer = self.row(id);
@@ -104,7 +109,7 @@ impl Membership {
     }
 
     /// Sends this node's current handshake to a connected peer, if the peer supports notes.
-    pub(super) fn renew_handshake(&self, peer: &Contact, host: &mut impl Host) {
+    pub(super) fn renew_handshake(&self, peer: &Contact, host: &mut impl MembershipEffects) {
         if peer.extension().is_some() {
             host.note(peer.id, Note::Handshake(Box::new(self.admission.handshake(peer.id, peer.socket))));
         }
@@ -116,7 +121,7 @@ impl Membership {
         note: Note,
         raft: &mut Raft,
         evicted: &mut dyn EvictedEntries,
-        host: &mut impl Host,
+        host: &mut impl MembershipEffects,
     ) {
         let Some(contact) = self.admission.connected(id) else { return };
         match note {
@@ -135,7 +140,7 @@ impl Membership {
     }
 
     /// Checks the handshake of an established connection, and records it or closes the connection.
-    fn admit(&mut self, contact: &Contact, host: &mut impl Host) -> bool {
+    fn admit(&mut self, contact: &Contact, host: &mut impl MembershipEffects) -> bool {
         if let Err(refusal) = self.admission.check(contact) {
             self.row(contact.id).connection = Connection::Expelled;
             host.disconnect(contact.id, &refusal.words);
@@ -150,7 +155,7 @@ impl Membership {
     }
 
     /// Checks every established connection again: this node's log has changed, or it now stands back.
-    pub(super) fn admit_again(&mut self, host: &mut impl Host) {
+    pub(super) fn admit_again(&mut self, host: &mut impl MembershipEffects) {
         for contact in self.admission.peers.connected().cloned().collect::<Vec<_>>() {
             self.admit(&contact, host);
         }
@@ -158,7 +163,7 @@ impl Membership {
 
     /// Records the peer's data directory. An empty one is not recorded: the peer must learn, also after a restart, that it had
     /// another one before.
-    fn remember(&mut self, contact: &Contact, host: &mut impl Host) {
+    fn remember(&mut self, contact: &Contact, host: &mut impl MembershipEffects) {
         let theirs = contact.hello();
         if !theirs.has_begun() {
             return;
@@ -182,7 +187,12 @@ impl Membership {
         let _met_anew_if_lost = host.store(StateFile::Peers(last_starts));
     }
 
-    fn refused(&mut self, contact: &Contact, Refusal { cause, words }: Refusal, host: &mut impl Host) {
+    fn refused(
+        &mut self,
+        contact: &Contact,
+        Refusal { cause, words }: Refusal,
+        host: &mut impl MembershipEffects,
+    ) {
         // Several processes may run under one node id. Refusing a foreign one must not erase the refusal recorded for another.
         let is_stranger = matches!(cause, Cause::Incompatible | Cause::OtherCluster | Cause::Uninvited);
         // A caller of another cluster does not show that the member with its id is gone.

@@ -10,7 +10,7 @@ use raftmap_storage::types::NodeId;
 
 use super::Membership;
 use super::admission::Cause;
-use crate::node::host::Host;
+use crate::node::host::{MembershipEffects, Observation};
 use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::{GONE, Role};
 use crate::raft::{Raft, RoleKind};
@@ -123,7 +123,7 @@ impl Join {
 /// The joining node's side.
 impl Membership {
     /// Checks this node's membership, if a check is due.
-    pub(super) fn tend_join(&mut self, raft: &Raft, host: &mut impl Host) {
+    pub(super) fn tend_join(&mut self, raft: &Raft, host: &mut (impl MembershipEffects + Observation)) {
         if self.now < self.join.next_look || !self.admission.speaks_extension() {
             return;
         }
@@ -201,21 +201,21 @@ impl Membership {
         }
     }
 
-    fn ask_leader(&self, joiner: Option<Joiner>, host: &mut impl Host) {
+    fn ask_leader(&self, joiner: Option<Joiner>, host: &mut impl MembershipEffects) {
         let connected = self.admission.peers.connected().map(|contact| contact.socket);
         let is_outside = !self.admission.log.newest.names(self.admission.incarnation());
         host.ask_leader(Question { joiner, connected: connected.filter(|_| is_outside).collect() });
     }
 
     /// The leader has answered a [`Question`].
-    pub fn answered(&mut self, answer: LeaderAnswer, raft: &Raft, host: &mut impl Host) {
+    pub fn answered(&mut self, answer: LeaderAnswer, raft: &Raft, host: &mut impl MembershipEffects) {
         match answer {
             LeaderAnswer::Members(members) => self.heard_members(&members, raft, host),
             LeaderAnswer::NotGranted(error) => self.not_granted(&error, raft),
         }
     }
 
-    fn heard_members(&mut self, members: &Members, raft: &Raft, host: &mut impl Host) {
+    fn heard_members(&mut self, members: &Members, raft: &Raft, host: &mut impl MembershipEffects) {
         let (id, standing, join) = (self.admission.incarnation().id.0, self.standing(raft), &mut self.join);
         if standing == Standing::Outside && !join.is_joining {
             join.is_joining = true;
@@ -313,7 +313,7 @@ impl Membership {
     }
 
     /// Deletes the files that a repair has quarantined, if this node has the same cluster's log again.
-    fn release_quarantine(&self, host: &mut impl Host) {
+    fn release_quarantine(&self, host: &mut impl MembershipEffects) {
         match self.quarantine {
             Some(quarantine) if quarantine.cluster_id == self.cluster_id() => host.delete_quarantine(),
             Some(_) if self.has_replaced_copy() => host.delete_quarantine(),

@@ -1,5 +1,5 @@
 //! Admission, bootstrap and join: which cluster this node belongs to, and which peers it talks to. No I/O: the replica calls it,
-//! it acts through the replica's [`Host`], and the simulator runs it unchanged.
+//! it acts through [`MembershipEffects`], and the simulator runs it unchanged.
 //!
 //! # The invariant
 //! Every acknowledged write belongs to one cluster id, and no node truncates, overwrites or deletes it because of another cluster
@@ -46,7 +46,7 @@ use self::peers::{Peer, Peers};
 pub use self::repair::{Whereabouts, check_repair};
 pub use self::siblings::Awaits;
 use self::siblings::Siblings;
-use super::host::Host;
+use super::host::{MembershipEffects, Observation};
 use super::stop::StopReason;
 use crate::config::MEMBER_MEMORY_MIN;
 use crate::kv::StateMachine;
@@ -299,7 +299,7 @@ impl Membership {
         admission.log.newest.voters().filter_map(|voter| Some((of(voter)?, voter.id))).min()
     }
 
-    fn set_memory(&mut self, memory: Option<u64>, host: &mut impl Host) {
+    fn set_memory(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
         if self.admission.memory != memory {
             self.admission_mut().memory = memory;
             self.admission.peers.connected().for_each(|peer| self.renew_handshake(peer, host));
@@ -322,7 +322,7 @@ impl Membership {
     }
 
     /// One tick has passed.
-    pub fn tick(&mut self, raft: &mut Raft, host: &mut impl Host) {
+    pub fn tick(&mut self, raft: &mut Raft, host: &mut (impl MembershipEffects + Observation)) {
         if self.now.is_multiple_of(MEMORY_EVERY) {
             self.set_memory(host.memory(), host);
         }
@@ -355,7 +355,7 @@ impl Membership {
         entry: &Entry,
         map: &StateMachine,
         raft: &mut Raft,
-        host: &mut impl Host,
+        host: &mut impl MembershipEffects,
     ) {
         if self.admission.is_unwritten() {
             self.note_write(entry, map);
@@ -380,7 +380,13 @@ impl Membership {
     }
 
     /// A snapshot from this leader has replaced the map. At cluster version 1 it has no cluster id, so the leader's is adopted.
-    pub fn installed(&mut self, leader: NodeId, map: &StateMachine, raft: &mut Raft, host: &mut impl Host) {
+    pub fn installed(
+        &mut self,
+        leader: NodeId,
+        map: &StateMachine,
+        raft: &mut Raft,
+        host: &mut impl MembershipEffects,
+    ) {
         self.has_writes |= id_entry::has_writes(map);
         let theirs = self.admission.connected(leader).and_then(|contact| contact.handshake.cluster_id());
         if !id_entry::is_pristine(map) {
@@ -395,7 +401,7 @@ impl Membership {
     }
 
     /// Takes in what has changed in Raft: the configuration, the leader, the end of the startup check.
-    pub fn look_at_raft(&mut self, raft: &Raft, host: &mut impl Host) {
+    pub fn look_at_raft(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         let (before, view) = (&self.admission.log, self.view(raft));
         let has_other_log = (before.cluster_id, before.has_begun(), before.awaits_leader)
             != (view.cluster_id, view.has_begun(), view.awaits_leader);
@@ -426,7 +432,7 @@ impl Membership {
     }
 
     /// Stops this node, and keeps it from starting again.
-    pub fn fence(&mut self, why: &str, host: &mut impl Host) {
+    pub fn fence(&mut self, why: &str, host: &mut impl MembershipEffects) {
         if self.fault.is_some() {
             return;
         }
@@ -463,7 +469,7 @@ impl Membership {
     }
 
     /// Updates or creates `CLUSTER`.
-    fn update_record(&mut self, host: &mut impl Host, change: impl FnOnce(&mut ClusterRecord)) {
+    fn update_record(&mut self, host: &mut impl MembershipEffects, change: impl FnOnce(&mut ClusterRecord)) {
         let mut record = self.record.clone().unwrap_or_default();
         change(&mut record);
         if self.record.as_ref() != Some(&record) {
@@ -472,7 +478,7 @@ impl Membership {
         }
     }
 
-    fn store_record(&mut self, host: &mut impl Host) {
+    fn store_record(&mut self, host: &mut impl MembershipEffects) {
         let Some(record) = self.record.clone().filter(|_| self.is_unrecorded) else { return };
         match host.store(StateFile::Cluster(record)) {
             Ok(()) => self.is_unrecorded = false,

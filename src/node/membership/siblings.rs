@@ -32,7 +32,7 @@ use super::lineage::{self, Lineage, recency};
 use super::peers::Contact;
 use super::{Membership, RETRY_EVERY};
 use crate::kv::StateMachine;
-use crate::node::host::Host;
+use crate::node::host::MembershipEffects;
 use crate::node::stop::StopReason;
 use crate::raft::Raft;
 use crate::raft::membership::configuration::{Address, ClusterUuid, MEMBERS_MAX};
@@ -249,7 +249,7 @@ impl Membership {
     }
 
     /// This node's id has answered at this address: the node itself, or another with the same command line.
-    pub(super) fn note_own_id(&mut self, address: Address, host: &mut impl Host) {
+    pub(super) fn note_own_id(&mut self, address: Address, host: &mut impl MembershipEffects) {
         let siblings = &mut self.siblings;
         if (siblings.unanswered.contains(&address) || siblings.twins.contains(&address))
             && siblings.probed.insert(address.clone())
@@ -272,7 +272,7 @@ impl Membership {
     }
 
     /// A member of a restored cluster learns the base from its peers, so that any of them can tell it to a late sibling.
-    pub(super) fn learn_base(&mut self, contact: &Contact, host: &mut impl Host) {
+    pub(super) fn learn_base(&mut self, contact: &Contact, host: &mut impl MembershipEffects) {
         let is_wanted =
             self.admission.lineage.is_none() && self.admission.is_same_cluster(contact) == Some(true);
         if let Some(base) = contact.hello().account().and_then(|account| account.base).filter(|_| is_wanted) {
@@ -294,7 +294,7 @@ impl Membership {
     }
 
     /// Decides whether this node serves, waits or stops.
-    pub(super) fn tend_siblings(&mut self, raft: &Raft, host: &mut impl Host) {
+    pub(super) fn tend_siblings(&mut self, raft: &Raft, host: &mut impl MembershipEffects) {
         if raft.configuration().era == 0 || self.fault.is_some() {
             return;
         }
@@ -420,7 +420,7 @@ impl Membership {
         }
     }
 
-    fn stop_for_sibling(&mut self, verdict: Verdict, whom: &str, host: &mut impl Host) {
+    fn stop_for_sibling(&mut self, verdict: Verdict, whom: &str, host: &mut impl MembershipEffects) {
         let own = self.admission.incarnation().id;
         let why = match (verdict, self.admission.lineage) {
             (Verdict::GiveWay, Some(mut lineage)) if self.quarantine.is_none() => {
@@ -455,7 +455,7 @@ impl Membership {
     }
 
     /// Writes `LINEAGE`, and only then tells others what it says. Returns whether it did.
-    fn store_lineage(&mut self, lineage: Lineage, host: &mut impl Host) -> bool {
+    fn store_lineage(&mut self, lineage: Lineage, host: &mut impl MembershipEffects) -> bool {
         if self.now < self.siblings.stores_from {
             return false;
         }

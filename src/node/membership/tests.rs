@@ -4,22 +4,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use raftmap_storage::types::{
-    Batch, ClusterId, DiskId, EntryMeta, HardState, Index, Position, SnapshotId, Term,
-};
+use raftmap_storage::types::{ClusterId, DiskId, EntryMeta, HardState, Index, Position, SnapshotId, Term};
 
 use super::files::PeerStart;
 use super::*;
 use crate::kv::Limits;
-use crate::node::host::{ClientId, Job};
 use crate::node::log::evicted::Evicted;
 use crate::raft::Version;
 use crate::raft::entry::no_op;
 use crate::raft::membership::configuration::{Configuration, GONE, Member, Role};
-use crate::raft::{
-    BatchNumber, Body, Config, Greeting, Incarnation, Message, Outbound, Restored, SoftState, Start,
-};
-use crate::wire::client::Response;
+use crate::raft::{Body, Config, Greeting, Incarnation, Message, Restored, Start};
 use crate::wire::handshake::{Handshake, Note, Process};
 use crate::wire::hello::{DiskMark, Hello};
 
@@ -275,13 +269,7 @@ struct Recorder {
     probes: Vec<Address>,
 }
 
-impl Host for Recorder {
-    fn send(&mut self, _: Outbound) {}
-    fn submit(&mut self, _: BatchNumber, _: Batch) {}
-    fn reply(&mut self, _: ClientId, _: Response) {}
-    fn start(&mut self, _: Job) {}
-    fn changed(&mut self, _: SoftState) {}
-
+impl MembershipEffects for Recorder {
     fn note(&mut self, to: NodeId, note: Note) {
         self.notes.push((to, note));
     }
@@ -290,20 +278,26 @@ impl Host for Recorder {
         self.disconnected.push(peer);
     }
 
+    fn probe(&mut self, address: Address) {
+        self.probes.push(address);
+    }
+
     fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
         self.fails.clone().map_or(Ok(()), Err)?;
         self.files.push(file);
         Ok(())
     }
 
-    fn probe(&mut self, address: Address) {
-        self.probes.push(address);
-    }
-
     fn delete_quarantine(&mut self) {
         self.has_deleted_quarantine = true;
     }
+
+    fn admission(&mut self, _admission: &Arc<Admission>) {}
+    fn reconnect(&mut self) {}
+    fn ask_leader(&mut self, _question: Question) {}
 }
+
+impl Observation for Recorder {}
 
 struct Node {
     membership: Membership,

@@ -320,24 +320,8 @@ fn refuse(client: ClientId, id: u64, refusal: &Refusal, host: &mut impl Host) {
 
 #[cfg(test)]
 mod tests {
-    use raftmap_storage::types::Batch;
-
     use super::*;
-    use crate::node::replica::Job;
-    use crate::raft::{BatchNumber, Outbound, SoftState};
-
-    #[derive(Default)]
-    struct Replies(Vec<Response>);
-
-    impl Host for Replies {
-        fn send(&mut self, _: Outbound) {}
-        fn submit(&mut self, _: BatchNumber, _: Batch) {}
-        fn reply(&mut self, _: ClientId, response: Response) {
-            self.0.push(response);
-        }
-        fn start(&mut self, _: Job) {}
-        fn changed(&mut self, _: SoftState) {}
-    }
+    use crate::node::tests::Tray;
 
     fn asker(client: u64, id: u64) -> Asker {
         Asker { client: ClientId(client), id }
@@ -349,29 +333,29 @@ mod tests {
 
     #[test]
     fn another_terms_entry_at_the_place_answers_nobody_but_says_lost() {
-        let (mut waiting, mut replies) = (Waiting::new(2), Replies::default());
+        let (mut waiting, mut host) = (Waiting::new(2), Tray::default());
         waiting.write(Position::new(5, 2), None, alone(1, 10));
-        assert_eq!(waiting.take_write(Duration::ZERO, Position::new(5, 3), &mut replies).count(), 0);
-        assert_eq!(replies.0, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
+        assert_eq!(waiting.take_write(Duration::ZERO, Position::new(5, 3), &mut host).count(), 0);
+        assert_eq!(host.replies, vec![Response { id: 10, body: Err(Refusal::Lost) }]);
         waiting.write(Position::new(6, 3), None, alone(1, 11));
-        assert!(waiting.take_write(Duration::ZERO, Position::new(6, 3), &mut replies).eq([asker(1, 11)]));
-        assert_eq!(replies.0.len(), 1);
+        assert!(waiting.take_write(Duration::ZERO, Position::new(6, 3), &mut host).eq([asker(1, 11)]));
+        assert_eq!(host.replies.len(), 1);
     }
 
     #[test]
     fn whoever_waits_below_a_snapshot_or_above_a_cut_has_lost_its_place() {
-        let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
+        let (mut waiting, mut host) = (Waiting::new(9), Tray::default());
         (1..=6).for_each(|index| waiting.write(Position::new(index, 1), None, alone(1, index)));
-        waiting.lost_through(Index(2), &mut replies);
-        waiting.lost_from(Index(5), &mut replies);
-        let lost: Vec<u64> = replies.0.iter().map(|response| response.id).collect();
+        waiting.lost_through(Index(2), &mut host);
+        waiting.lost_from(Index(5), &mut host);
+        let lost: Vec<u64> = host.replies.iter().map(|response| response.id).collect();
         assert_eq!(lost, vec![1, 2, 5, 6]);
-        assert!(waiting.take_write(Duration::ZERO, Position::new(3, 1), &mut replies).eq([asker(1, 3)]));
+        assert!(waiting.take_write(Duration::ZERO, Position::new(3, 1), &mut host).eq([asker(1, 3)]));
     }
 
     #[test]
     fn whoever_asks_again_waits_at_the_same_place_and_gets_the_same_answer() {
-        let (mut waiting, mut replies) = (Waiting::new(9), Replies::default());
+        let (mut waiting, mut host) = (Waiting::new(9), Tray::default());
         let write = |sequence| (SessionId(7), sequence, Owner([1; 16]), Fingerprint(5));
         waiting.write(Position::new(1, 1), Some(write(1)), alone(1, 10));
         waiting.write(Position::new(2, 1), Some(write(2)), alone(1, 11));
@@ -382,11 +366,11 @@ mod tests {
         let other = (SessionId(7), 1, Owner([1; 16]), Fingerprint(6));
         assert!(!waiting.write_again(&other, asker(3, 31)), "another command");
         assert_eq!(waiting.count(), 4);
-        let askers = waiting.take_write(Duration::ZERO, Position::new(1, 1), &mut replies);
+        let askers = waiting.take_write(Duration::ZERO, Position::new(1, 1), &mut host);
         assert!(askers.eq([asker(1, 10), asker(2, 20)]));
         assert!(!waiting.write_again(&write(1), asker(1, 12)), "that one is over");
-        waiting.lost_from(Index(2), &mut replies);
-        assert_eq!(replies.0.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
+        waiting.lost_from(Index(2), &mut host);
+        assert_eq!(host.replies.iter().map(|response| response.id).collect::<Vec<_>>(), [11, 21]);
         assert_eq!(waiting.count(), 0);
     }
 }

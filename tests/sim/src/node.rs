@@ -8,15 +8,18 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap::clerk::machine::Lent;
+use raftmap::node::host::{Effects, MembershipEffects, Observation};
 use raftmap::node::io::inbox::{Bounds, Inbox};
 use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::io::ticker::Ticker;
 use raftmap::node::log::evicted::ReadJob;
-use raftmap::node::membership::Question;
 use raftmap::node::membership::files::{NotStored, StateFile};
-use raftmap::node::replica::{ClientId, Host, Job, Replica};
+use raftmap::node::membership::{Admission, Question};
+use raftmap::node::monitor::ClusterView;
+use raftmap::node::replica::{Anchor, ClientId, Job, Replica};
 use raftmap::node::snapshot::receive::Arrivals;
 use raftmap::node::start::open::{self, Opened, Sizes};
+use raftmap::node::stop::StopReason;
 use raftmap::raft::membership::configuration::{ANY_DISK, Address, Configuration};
 use raftmap::raft::membership::request::WantedRole;
 use raftmap::raft::{BatchNumber, Incarnation, Outbound, SoftState};
@@ -238,16 +241,7 @@ pub struct Tray {
     pub lent: Option<Lent>,
 }
 
-impl Host for Tray {
-    fn lend(&mut self, lent: Option<Lent>) {
-        self.others.push(Effect::LendNewest(lent.as_ref().and_then(crate::loans::newest)));
-        self.lent = lent;
-    }
-
-    fn memory(&self) -> Option<u64> {
-        self.memory
-    }
-
+impl Effects for Tray {
     fn send(&mut self, outbound: Outbound) {
         self.others.push(Effect::Send(outbound));
     }
@@ -265,12 +259,13 @@ impl Host for Tray {
         self.others.push(Effect::Reclaim(step));
     }
 
-    fn free_bytes(&self) -> Option<u64> {
-        self.files.as_ref()?.free_bytes()
-    }
-
     fn reply(&mut self, client: ClientId, response: Response) {
         self.others.push(Effect::Reply(client, response));
+    }
+
+    fn lend(&mut self, lent: Option<Lent>) {
+        self.others.push(Effect::LendNewest(lent.as_ref().and_then(crate::loans::newest)));
+        self.lent = lent;
     }
 
     fn start(&mut self, job: Job) {
@@ -285,6 +280,15 @@ impl Host for Tray {
         self.others.push(Effect::Forgot(why.into()));
     }
 
+    fn pause_snapshot(&mut self) {}
+    fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
+    fn view(&mut self, _view: ClusterView) {}
+    fn store_anchor(&mut self, _anchor: Anchor) -> Result<bool, StopReason> {
+        Ok(true)
+    }
+}
+
+impl MembershipEffects for Tray {
     fn note(&mut self, to: NodeId, note: Note) {
         self.others.push(Effect::Note(to, note));
     }
@@ -311,6 +315,18 @@ impl Host for Tray {
 
     fn delete_quarantine(&mut self) {
         self.others.push(Effect::DeleteQuarantine);
+    }
+
+    fn admission(&mut self, _admission: &Arc<Admission>) {}
+}
+
+impl Observation for Tray {
+    fn free_bytes(&self) -> Option<u64> {
+        self.files.as_ref()?.free_bytes()
+    }
+
+    fn memory(&self) -> Option<u64> {
+        self.memory
     }
 }
 
