@@ -17,6 +17,13 @@ pub(crate) enum Stop {
 pub(crate) type Result<T> = std::result::Result<T, Stop>;
 
 impl Stop {
+    /// The reason, without the verdict.
+    pub(crate) fn words(&self) -> &str {
+        match self {
+            Self::Skipped(what) | Self::Broken(what) | Self::Red(what) => what,
+        }
+    }
+
     /// 1: red. 3: no verdict. 77: skipped, as automake has it.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {

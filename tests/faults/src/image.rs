@@ -49,12 +49,12 @@ impl Image {
         let length = file.seek(SeekFrom::End(0)).or_broken("measuring the first image")?;
         file.rewind().or_broken("rewinding the first image")?;
         let mut chunks = BTreeMap::new();
-        let mut buffer = vec![0; CHUNK as usize];
+        let (mut buffer, zeros) = (vec![0; CHUNK as usize], vec![0; CHUNK as usize]);
         for at in 0..length.div_ceil(CHUNK) {
             let bytes = usize::try_from(CHUNK.min(length - at * CHUNK)).unwrap_or(0);
             let part = &mut buffer[..bytes];
             file.read_exact(part).or_broken("reading the first image")?;
-            if part.iter().any(|byte| *byte != 0) {
+            if *part != zeros[..bytes] {
                 chunks.insert(at, part.to_vec());
             }
         }

@@ -7,6 +7,7 @@ mod cluster;
 mod device;
 mod disk;
 mod error;
+mod evidence;
 mod host;
 mod image;
 mod ledger;
@@ -21,6 +22,7 @@ mod random;
 mod restart;
 mod strain;
 mod sweep;
+mod tables;
 mod tools;
 mod witness;
 mod work;
@@ -39,9 +41,11 @@ use crate::error::{Result, Scenery};
 enum Script {
     /// Cut the power of a cluster on a real file system, again and again
     PowerCut(power_cut::Asked),
+    /// Cut the power of a map that has outgrown its memory, while it writes, merges and unlinks tables
+    Tables(tables::Asked),
     /// Make the red cuts of kept evidence again
     Replay {
-        /// What `power-cut` kept
+        /// What `power-cut` or `tables` kept
         dir: PathBuf,
     },
     /// Kill and fail at the n-th system call, for every n
@@ -103,7 +107,11 @@ fn main() -> ExitCode {
 fn run(script: &Script) -> Result<()> {
     match script {
         Script::PowerCut(asked) => power_cut::run(asked),
-        Script::Replay { dir } => power_cut::replay(dir),
+        Script::Tables(asked) => tables::run(asked),
+        Script::Replay { dir } => match evidence::ledger(dir) {
+            Ok(of_tables) => tables::replay(dir, &of_tables),
+            Err(_) => power_cut::replay(dir),
+        },
         Script::Sweep(asked) => sweep::run(asked),
         Script::Disk { failure } => disk::run(*failure),
         Script::Net { only, seconds } => net::run(only.as_deref(), *seconds),

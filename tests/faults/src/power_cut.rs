@@ -18,7 +18,7 @@ use crate::image::{Cut, Image, Tear};
 use crate::ledger::{Book, Ledger, Moment};
 use crate::liar::Lie;
 use crate::random::Random;
-use crate::{check, load, restart, witness};
+use crate::{check, evidence, load, restart, witness};
 
 /// Cuts made of one recording.
 const CUTS_PER_RECORDING: u64 = 50;
@@ -230,7 +230,7 @@ fn totals(asked: &Asked) -> Result<()> {
 }
 
 /// In memory where that can be had: cuts are many, and what they are made of is large.
-fn place() -> Result<TempDir> {
+pub(crate) fn place() -> Result<TempDir> {
     let memory = Path::new("/dev/shm");
     let place = if memory.is_dir() { memory } else { Path::new("/tmp") };
     tempfile::Builder::new().prefix("raftmap-faults-").tempdir_in(place).or_broken("making a place")
@@ -290,7 +290,8 @@ fn one_recording(
             println!("  {} {} {cut:?}: {}", asked.fs.name(), tally.control, words(&broken));
         }
         if lie.is_none() {
-            keep(asked, work.path(), seed, &cut, &broken)?;
+            let dir = asked.keep.join(format!("{}-{seed}", asked.fs.name()));
+            evidence::keep(&dir, work.path(), &ledger, &cut, &words(&broken))?;
         }
     }
     tally.seconds = begin.elapsed().as_secs_f64();
@@ -316,8 +317,6 @@ fn record(
     let device = Logged::start(asked.fs, left.map(|left| left.image.as_path()), work)?;
     let book = Book::new(device.log()?, left.map(|left| left.ledger.clone()).unwrap_or_default());
     let ledger = load::run(&device.dir(), lie, seed, Duration::from_secs(asked.seconds), &book)?;
-    let text = serde_json::to_vec(&ledger).or_broken("writing the ledger")?;
-    fs::write(work.join("ledger.json"), text).or_broken("writing the ledger")?;
     let names = fs::read_dir(device.dir().join("1")).or_broken("listing a member's directory")?;
     let names = names.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
     let ids = names.filter_map(|name| name.strip_prefix("seg-")?.strip_suffix(".wal").map(str::to_owned));
@@ -370,6 +369,16 @@ fn moments(ledger: &Ledger, end: Moment, cuts: u64, random: &mut Random) -> Vec<
     (0..cuts).map(moment).collect()
 }
 
+/// Mounts the device at `place` as `cut` left it.
+pub(crate) fn mount_cut(image: &Image, log: &BlockLog, cut: &Cut, place: &Path) -> Result<Mounted> {
+    let path = place.with_file_name(format!("cut-{}-{:x}.raw", cut.at, cut.seed));
+    image.write_cut(log, cut, &path)?;
+    let mounted = Mounted::mount(&path, place)?;
+    // The loop device keeps the file for as long as it is mounted; nothing is left behind then.
+    fs::remove_file(&path).or_broken("removing an image")?;
+    Ok(mounted)
+}
+
 /// Makes one cut and says what it broke.
 fn one_cut(
     image: &Image,
@@ -379,12 +388,8 @@ fn one_cut(
     work: &Path,
     restarts: bool,
 ) -> Result<Vec<Violation>> {
-    let path = work.join(format!("cut-{}-{:x}.raw", cut.at, cut.seed));
-    image.write_cut(log, cut, &path)?;
     let place = work.join("cut");
-    let mounted = Mounted::mount(&path, &place)?;
-    // The loop device keeps the file for as long as it is mounted; nothing is left behind then.
-    fs::remove_file(&path).or_broken("removing an image")?;
+    let mounted = mount_cut(image, log, cut, &place)?;
     let at = cut.at as Moment;
     let mut broken = check::promises(&place, ledger, at);
     if restarts && broken.is_empty() {
@@ -398,48 +403,10 @@ fn words(broken: &[Violation]) -> String {
     broken.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")
 }
 
-/// Everything that is needed to make a red cut again, by `replay`.
-fn keep(asked: &Asked, work: &Path, seed: u64, cut: &Cut, broken: &[Violation]) -> Result<()> {
-    let dir = asked.keep.join(format!("{}-{seed}", asked.fs.name()));
-    fs::create_dir_all(&dir).or_broken("keeping evidence")?;
-    for name in ["base.raw", "log.raw", "ledger.json"] {
-        let to = dir.join(name);
-        if !to.exists() {
-            let (from, to) = (work.join(name).display().to_string(), to.display().to_string());
-            crate::tools::run("cp", &["--sparse=always", &from, &to])?;
-        }
-    }
-    let mut file = File::options()
-        .append(true)
-        .create(true)
-        .open(dir.join("cuts.json"))
-        .or_broken("keeping evidence")?;
-    let text = serde_json::to_string(&(cut, words(broken))).or_broken("keeping evidence")?;
-    writeln!(file, "{text}").or_broken("keeping evidence")?;
-    println!("  kept; again with: cargo faults replay {}", dir.display());
-    Ok(())
-}
-
 /// Makes the red cuts of kept evidence again.
 pub(crate) fn replay(dir: &Path) -> Result<()> {
-    crate::tools::need(&[crate::tools::MOUNT])?;
-    let ledger = fs::read(dir.join("ledger.json")).or_broken("reading the ledger")?;
-    let ledger: Ledger = serde_json::from_slice(&ledger).or_broken("reading the ledger")?;
-    let log = BlockLog::read(&dir.join("log.raw"))?;
-    let cuts = fs::read_to_string(dir.join("cuts.json")).or_broken("reading the cuts")?;
-    let mut red = 0;
-    for text in cuts.lines() {
-        let (cut, _): (Cut, String) = serde_json::from_str(text).or_broken("reading the cuts")?;
-        let mut image = Image::read(&dir.join("base.raw"))?;
-        image.advance(&log, Image::base(&log, &cut))?;
-        let broken = one_cut(&image, &log, &cut, &ledger, dir, true)?;
-        println!("{cut:?}: {}", if broken.is_empty() { "green".into() } else { words(&broken) });
-        red += usize::from(!broken.is_empty());
-    }
-    match red {
-        0 => Ok(()),
-        _ => Err(Stop::Red(format!("{red} cuts"))),
-    }
+    let ledger: Ledger = evidence::ledger(dir)?;
+    evidence::replay(dir, |image, log, cut| Ok(words(&one_cut(image, log, cut, &ledger, dir, true)?)))
 }
 
 #[cfg(test)]

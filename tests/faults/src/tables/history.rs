@@ -1,0 +1,126 @@
+//! The writes of a recording, and the maps that a power cut may leave of them.
+//!
+//! Each writer has its own keys, and one write in flight. So after a cut its keys must be exactly as some prefix of its writes
+//! left them: one with every write that was acknowledged, and none that was not sent yet.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use crate::ledger::Moment;
+
+pub(super) const WRITERS: usize = 4;
+/// Keys of all writers. Key `n` belongs to writer `n % WRITERS`, so each table has keys of all.
+pub(super) const KEYS: usize = 1024;
+
+/// The version and value of each key that exists.
+pub(super) type Pairs = BTreeMap<usize, (u64, Bytes)>;
+
+/// A put, a delete, or a transaction of several.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct Write {
+    /// The new value's length for each key; `None` deletes it.
+    pub(super) changes: BTreeMap<usize, Option<usize>>,
+    /// The version of the stored keys.
+    pub(super) version: u64,
+    pub(super) sent: Moment,
+    pub(super) acked: Moment,
+}
+
+/// Each writer's writes, in order.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct History(pub(super) [Vec<Write>; WRITERS]);
+
+pub(super) fn key_name(key: usize) -> String {
+    format!("key/{key:04}")
+}
+
+/// The value that its writer's `nth` write gives to `key`. No other write has it.
+pub(super) fn value(key: usize, nth: usize, length: usize) -> Bytes {
+    let stamp = format!("{key}@{nth} ");
+    stamp.repeat(1 + length / stamp.len()).into()
+}
+
+impl History {
+    /// The number of writes that were acknowledged by `at`.
+    pub(super) fn acked(&self, at: Moment) -> usize {
+        self.0.iter().map(|writes| writes.partition_point(|write| write.acked <= at)).sum()
+    }
+
+    /// The writes whose result is `found`, all due from the first moment of a later recording. The error names a wrong key.
+    pub(super) fn survivors(&self, found: &Pairs, at: Moment) -> Result<Self, String> {
+        let mut survivors = Self::default();
+        for (writer, writes) in self.0.iter().enumerate() {
+            let acked = writes.partition_point(|write| write.acked <= at);
+            let sent = writes.partition_point(|write| write.sent <= at);
+            let mut kept = sent;
+            while let Some(wrong) = difference(writer, &writes[..kept], found) {
+                if kept == acked {
+                    return Err(wrong);
+                }
+                kept -= 1;
+            }
+            let due = |write: &Write| Write { sent: 0, acked: 0, ..write.clone() };
+            survivors.0[writer] = writes[..kept].iter().map(due).collect();
+        }
+        Ok(survivors)
+    }
+}
+
+/// The first key of `writer` that is not as `writes` leave it.
+fn difference(writer: usize, writes: &[Write], found: &Pairs) -> Option<String> {
+    let mut latest = vec![None; KEYS];
+    for (nth, write) in writes.iter().enumerate() {
+        for (key, length) in &write.changes {
+            latest[*key] = length.map(|length| (write.version, nth, length));
+        }
+    }
+    let words = |pair: Option<&(u64, Bytes)>| match pair {
+        Some((version, value)) => {
+            format!("{} bytes {:?}... at version {version}", value.len(), value.slice(..value.len().min(12)))
+        }
+        None => "absent".into(),
+    };
+    (writer..KEYS).step_by(WRITERS).find_map(|key| {
+        let due = latest[key].map(|(version, nth, length)| (version, value(key, nth, length)));
+        let (due, found) = (due.as_ref(), found.get(&key));
+        (due != found).then(|| format!("{} is {}, and should be {}", key_name(key), words(found), words(due)))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// `found` has each key with the write that stored it.
+    #[track_caller]
+    fn check(at: Moment, found: &[(usize, usize)], survivors: Option<usize>) {
+        let changes: [&[(usize, Option<usize>)]; 4] =
+            [&[(0, Some(9))], &[(0, Some(9))], &[(4, Some(9)), (8, Some(9))], &[(0, None)]];
+        let mut history = History::default();
+        for (nth, changes) in (0..).zip(changes) {
+            let changes = changes.iter().copied().collect();
+            history.0[0].push(Write { changes, version: nth, sent: 10 * nth, acked: 10 * nth + 5 });
+        }
+        let found = found.iter().map(|&(key, nth)| (key, (nth as u64, value(key, nth, 9)))).collect();
+        assert_eq!(history.survivors(&found, at).ok().map(|kept| kept.acked(0)), survivors);
+    }
+
+    #[test]
+    fn a_write_in_flight_survives_whole_or_not_at_all() {
+        check(22, &[(0, 1)], Some(2));
+        check(22, &[(0, 1), (4, 2), (8, 2)], Some(3));
+        check(22, &[(0, 1), (4, 2)], None);
+    }
+
+    #[test]
+    fn a_lost_write_a_returned_key_and_an_unsent_write_are_found() {
+        check(5, &[], None);
+        check(15, &[(0, 0)], None);
+        check(35, &[(4, 2), (8, 2)], Some(4));
+        check(35, &[(0, 1), (4, 2), (8, 2)], None);
+        check(7, &[(0, 1)], None);
+        check(7, &[(0, 0), (1, 0)], None);
+    }
+}

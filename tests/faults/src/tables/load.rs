@@ -1,0 +1,162 @@
+//! The load on the logged device: a private map grows, shrinks and grows again, and is crashed and closed in between.
+
+use std::fs::File;
+use std::path::Path;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use raftmap::{Clerk, Node, OpenOptions, Transaction};
+
+use super::files::{self, Changes};
+use super::history::{History, KEYS, WRITERS, Write, key_name, value};
+use crate::block_log;
+use crate::error::{Result, Scenery, Stop};
+use crate::ledger::Moment;
+use crate::liar::{Liar, Lie};
+use crate::random::Random;
+
+/// For each run of the map: the writes of each writer, and the percentage of their changes that are deletes.
+const RUNS: [(usize, u64); 4] = [(250, 15), (150, 30), (100, 85), (200, 15)];
+/// A table stores a longer value apart from its key.
+const INLINE_VALUE_MAX: u64 = 2048;
+
+/// What happened in one recording.
+#[derive(Debug)]
+pub(super) struct Recording {
+    pub(super) history: History,
+    pub(super) changes: Changes,
+    /// The map exists from here on.
+    pub(super) begin: Moment,
+    /// When each open began.
+    pub(super) opens: Vec<Moment>,
+    pub(super) end: Moment,
+}
+
+/// A recording in progress.
+struct Recorder {
+    dir: Box<Path>,
+    log: File,
+    changes: Mutex<Changes>,
+}
+
+impl Recorder {
+    fn now(&self) -> Result<Moment> {
+        block_log::count(&self.log).or_broken("reading the block log's count")
+    }
+
+    fn changes(&self) -> MutexGuard<'_, Changes> {
+        self.changes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn list_tables(&self) -> Result<()> {
+        let mut changes = self.changes();
+        changes.note(files::tables(&self.dir), self.now()?);
+        Ok(())
+    }
+}
+
+/// Runs the load in `dir`, on the device whose block log is `log`. `inherited`: the writes that the directory holds already.
+pub(super) async fn run(
+    dir: &Path,
+    log: File,
+    options: &OpenOptions,
+    lie: Option<Lie>,
+    seed: u64,
+    inherited: Option<History>,
+) -> Result<Recording> {
+    let changes = Mutex::new(Changes::new(files::tables(dir)));
+    let recorder = Arc::new(Recorder { dir: dir.into(), log, changes });
+    let mut begin = 0;
+    if inherited.is_none() {
+        close(open(dir, options, None).await?).await?;
+        begin = recorder.now()?;
+    }
+    let (mut history, mut random, mut opens) = (inherited.unwrap_or_default(), Random::new(seed), Vec::new());
+    for (writes, deletes) in RUNS {
+        opens.push(recorder.now()?);
+        let node = open(dir, options, lie).await?;
+        recorder.list_tables()?;
+        let spawn = |(id, done): (usize, &mut Vec<Write>)| {
+            let (done, random) = (std::mem::take(done), Random::new(random.next()));
+            let writer = Writer { id, done, random, deletes, map: node.clerk(), recorder: recorder.clone() };
+            tokio::spawn(writer.run(writes))
+        };
+        let tasks: Vec<_> = history.0.iter_mut().enumerate().map(spawn).collect();
+        for (done, task) in history.0.iter_mut().zip(tasks) {
+            *done = task.await.or_broken("waiting for a writer")??;
+        }
+        match random.below(2) {
+            0 => node.crash(),
+            _ => close(node).await?,
+        }
+        recorder.list_tables()?;
+    }
+    let changes = std::mem::take(&mut *recorder.changes());
+    Ok(Recording { history, changes, begin, opens, end: recorder.now()? })
+}
+
+async fn open(dir: &Path, options: &OpenOptions, lie: Option<Lie>) -> Result<Node> {
+    let opened = match lie {
+        None => Node::open_with(dir, options.clone()).await,
+        Some(lie) => Node::open_on(Liar(lie), dir.into(), options.clone()).await,
+    };
+    opened.map_err(|error| Stop::Red(format!("the map does not open: {}", raftmap::chain(&error))))
+}
+
+async fn close(node: Node) -> Result<()> {
+    node.shutdown().await.map_err(|fault| Stop::Red(format!("the map has stopped: {fault}")))
+}
+
+struct Writer {
+    id: usize,
+    done: Vec<Write>,
+    random: Random,
+    /// The percentage of changes that are deletes.
+    deletes: u64,
+    map: Clerk,
+    recorder: Arc<Recorder>,
+}
+
+impl Writer {
+    async fn run(mut self, writes: usize) -> Result<Vec<Write>> {
+        for _ in 0..writes {
+            let keys = if self.random.below(3) == 0 { 2 + self.random.below(7) } else { 1 };
+            let changes: Vec<_> = (0..keys).map(|_| self.draw_change()).collect();
+            let sent = self.recorder.now()?;
+            let mut write = Write { changes: changes.into_iter().collect(), version: 0, sent, acked: 0 };
+            write.version = (self.send(&write).await)
+                .map_err(|error| Stop::Red(format!("a write failed: {}", raftmap::chain(&error))))?;
+            write.acked = self.recorder.now()?;
+            self.done.push(write);
+            self.recorder.list_tables()?;
+        }
+        Ok(self.done)
+    }
+
+    fn draw_change(&mut self) -> (usize, Option<usize>) {
+        let key = self.random.below((KEYS / WRITERS) as u64) as usize * WRITERS + self.id;
+        let length = match self.random.below(12) {
+            0 => INLINE_VALUE_MAX + self.random.below(2 * INLINE_VALUE_MAX),
+            _ => self.random.below(500),
+        };
+        (key, (self.random.below(100) >= self.deletes).then_some(length as usize))
+    }
+
+    /// Returns the version of the stored keys.
+    async fn send(&self, write: &Write) -> raftmap::Result<u64> {
+        let nth = self.done.len();
+        let steps: Vec<_> = (write.changes.iter())
+            .map(|(key, length)| (key_name(*key), length.map(|length| value(*key, nth, length))))
+            .collect();
+        match steps.as_slice() {
+            [(key, Some(value))] => self.map.put(key, value).await,
+            [(key, None)] => self.map.delete(key).await.map(|_| 0),
+            _ => {
+                let add = |transaction: Transaction, (key, value): &(String, Option<_>)| match value {
+                    Some(value) => transaction.put(key, value),
+                    None => transaction.delete(key),
+                };
+                self.map.apply(steps.iter().fold(Transaction::new(), add)).await
+            }
+        }
+    }
+}
