@@ -12,10 +12,11 @@ use crate::lock_file::{self, Content};
 use crate::{aside, boots, names, node_file, segment};
 
 /// How the files of a data directory begin, but for `BOOT`, `FORGOT` and `LOCK`.
-const MAGICS: [&str; 9] = [
+const MAGICS: [&str; 10] = [
     "RAFTNODE",
     "RAFTMAP\x01",
     "RAFTSNP\x01",
+    "RAFTTBL\x01",
     "RAFTCLCK",
     "RAFTCLUS",
     "RAFTCOMM",

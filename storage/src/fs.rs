@@ -184,7 +184,7 @@ pub fn write_all_at(file: &impl File, mut buf: &[u8], mut offset: u64) -> io::Re
 }
 
 /// Fills `buf` from `offset`. A file that ends first is `UnexpectedEof`.
-pub fn read_exact_at(file: &impl File, mut buf: &mut [u8], mut offset: u64) -> io::Result<()> {
+pub fn read_exact_at(file: &(impl File + ?Sized), mut buf: &mut [u8], mut offset: u64) -> io::Result<()> {
     while !buf.is_empty() {
         match file.read_at(buf, offset) {
             Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),

@@ -1,4 +1,4 @@
-//! raftmap's storage layer: the write-ahead log (term, vote and entries), snapshot files and the data directory's lock.
+//! raftmap's storage layer: the write-ahead log (term, vote and entries), snapshot files, tables and the data directory's lock.
 //!
 //! This crate has no notion of Raft roles or the network. [`types`] holds the basic types that the whole project shares.
 //! `FORMAT.md` in the crate's root specifies the on-disk format.
@@ -61,6 +61,8 @@ mod sealed;
 mod segment;
 pub mod snapshot;
 mod state;
+#[doc(hidden)]
+pub mod table;
 mod temp_names;
 #[cfg(test)]
 mod tests;

@@ -34,7 +34,7 @@ impl From<io::Error> for ReadFailure {
 }
 
 /// Fills `buf` from `offset`. Bytes count as lost only if a second read fails too: a path to the disk may be down for a moment.
-pub(crate) fn read(file: &impl File, buf: &mut [u8], offset: u64) -> Result<(), ReadFailure> {
+pub(crate) fn read(file: &(impl File + ?Sized), buf: &mut [u8], offset: u64) -> Result<(), ReadFailure> {
     match read_exact_at(file, buf, offset).map_err(ReadFailure::from) {
         Err(ReadFailure::Media(first)) => {
             Err(read_exact_at(file, buf, offset)

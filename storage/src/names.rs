@@ -1,7 +1,7 @@
 //! The names of the files that a node keeps beside its log. This crate does not read them, but treats them as part of the data
 //! directory and quarantines them with the log.
 
-use crate::{boots, forgot, node_file, segment, snapshot};
+use crate::{boots, forgot, node_file, segment, snapshot, table};
 
 /// How the log time of a private map relates to the wall clock.
 pub const CLOCK: &str = "CLOCK";
@@ -28,4 +28,5 @@ pub fn is_of_node(name: &str) -> bool {
         || ALL.contains(&name)
         || segment::parse_file_name(name).is_some()
         || snapshot::parse_file_name(name).is_some()
+        || table::TableName::parse(name).is_some()
 }

@@ -95,6 +95,11 @@ impl File for OsTemp {
     fn map(&self) -> io::Result<Bytes> {
         self.file.map()
     }
+
+    /// The name goes with the temporary file, and the bytes stay with the map.
+    fn mapped(self) -> io::Result<std::sync::Arc<dyn crate::fs::Mapped>> {
+        map::map(self.file.0.try_clone()?)
+    }
 }
 
 /// Rejects a write that starts at or beyond the process's file size limit: it would raise SIGXFSZ, which kills the application.

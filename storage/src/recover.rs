@@ -165,31 +165,40 @@ pub(crate) fn verify_snapshot<F: Fs>(
     snapshot: Option<&SnapshotId>,
 ) -> Result<Bytes, OpenError> {
     let Some(id) = snapshot else { return Ok(Bytes::new()) };
-    let damaged = |path, offset, what: String| {
-        OpenError::Damaged(Damage { path, offset, entry: Some(id.position), what })
-    };
-    match snapshot::verify_recorded(fs, dir, id) {
-        Ok(found) => Ok(found.roster),
-        Err(SnapshotError::Damaged { path, offset, what }) => Err(damaged(path, offset, what.to_owned())),
-        Err(SnapshotError::Unreadable { path, offset, source }) => {
-            Err(damaged(path, offset, format!("cannot be read: {source}")))
-        }
-        Err(SnapshotError::Missing { path }) => {
-            Err(damaged(path, 0, "the snapshot that the log refers to is missing".to_owned()))
-        }
-        Err(SnapshotError::Io { op, path, source }) => Err(OpenError::Io { op, path, source }),
-        Err(SnapshotError::Unsupported { path, what }) => Err(OpenError::Unsupported { path, what }),
-        // These errors arise only when a snapshot is written.
-        Err(
+    let found = snapshot::verify_recorded(fs, dir, id);
+    found.map(|found| found.roster).map_err(|error| OpenError::of_snapshot(error, dir, id.position))
+}
+
+impl OpenError {
+    /// What it means for an open that the recorded snapshot at `position`, or one of its tables, cannot be read.
+    #[doc(hidden)]
+    pub fn of_snapshot(error: SnapshotError, dir: &Path, position: Position) -> Self {
+        let damaged =
+            |path, offset, what: String| Self::Damaged(Damage { path, offset, entry: Some(position), what });
+        match error {
+            SnapshotError::Damaged { path, offset, what } => damaged(path, offset, what.to_owned()),
+            SnapshotError::Unreadable { path, offset, source } => {
+                damaged(path, offset, format!("cannot be read: {source}"))
+            }
+            SnapshotError::Missing { path } if path.ends_with(snapshot::file_name(position)) => {
+                damaged(path, 0, "the snapshot that the log refers to is missing".to_owned())
+            }
+            SnapshotError::Missing { path } => damaged(
+                path,
+                0,
+                "the snapshot needs tables for these log indexes, and they are missing".to_owned(),
+            ),
+            SnapshotError::Io { op, path, source } => Self::Io { op, path, source },
+            SnapshotError::Unsupported { path, what } => Self::Unsupported { path, what },
+            SnapshotError::NoSpace { .. } => Self::NoSpace { path: dir.to_owned() },
+            // These errors arise only when a snapshot is written.
             other @ (SnapshotError::Mismatch { .. }
             | SnapshotError::TooLarge { .. }
             | SnapshotError::TooManyMembers { .. }
             | SnapshotError::Exists { .. }
-            | SnapshotError::NoSpace { .. }
-            | SnapshotError::Failed { .. }),
-        ) => {
-            let path = dir.join(snapshot::file_name(id.position));
-            Err(damaged(path, 0, other.to_string()))
+            | SnapshotError::Failed { .. }) => {
+                damaged(dir.join(snapshot::file_name(position)), 0, other.to_string())
+            }
         }
     }
 }

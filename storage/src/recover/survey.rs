@@ -11,6 +11,7 @@ use crate::node_file::{self, Identity, NodeFile};
 use crate::record::{self, Found, Open, Record, Seed};
 use crate::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::snapshot;
+use crate::table::TableName;
 use crate::types::{Position, SnapshotId};
 use crate::{aside, forgot, temp_names};
 
@@ -57,7 +58,9 @@ pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
             snapshots.push(position);
         } else if temp_names::is_leftover(fs, dir, &name, node.disk) {
             unfinished.push(name);
-        } else if !BESIDE_THE_LOG.iter().chain(&crate::names::ALL).any(|known| *known == name) {
+        } else if !BESIDE_THE_LOG.iter().chain(&crate::names::ALL).any(|known| *known == name)
+            && TableName::parse(&name).is_none()
+        {
             tracing::warn!(dir = %dir.display(), name, "unknown file ignored");
         }
     }

@@ -47,9 +47,9 @@ pub struct Header {
 }
 
 /// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
-const OPEN: &str = "open";
-const READ: &str = "read";
-const MAKE: &str = "make a temporary file for";
+pub(crate) const OPEN: &str = "open";
+pub(crate) const READ: &str = "read";
+pub(crate) const MAKE: &str = "make a temporary file for";
 
 /// Why a snapshot file could not be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -165,7 +165,7 @@ impl SnapshotError {
         }
     }
 
-    fn io(op: &'static str, path: &Path, source: io::Error) -> Self {
+    pub(crate) fn io(op: &'static str, path: &Path, source: io::Error) -> Self {
         let path = path.to_path_buf();
         match source.kind() {
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded | io::ErrorKind::FileTooLarge => {
@@ -175,14 +175,14 @@ impl SnapshotError {
         }
     }
 
-    fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
+    pub(crate) fn read(path: &Path, offset: u64, failure: ReadFailure) -> Self {
         match failure {
             ReadFailure::Media(source) => Self::Unreadable { path: path.into(), offset, source },
             ReadFailure::Other(source) => Self::Io { op: READ, path: path.into(), source },
         }
     }
 
-    fn damaged(path: &Path, offset: u64, what: &'static str) -> Self {
+    pub(crate) fn damaged(path: &Path, offset: u64, what: &'static str) -> Self {
         Self::Damaged { path: path.to_path_buf(), offset, what }
     }
 }

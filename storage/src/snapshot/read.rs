@@ -259,11 +259,20 @@ pub(super) struct Check {
     layout: Option<Layout>,
     /// The first chunk that is not verified yet.
     next: u64,
+    /// The encoded configuration, once [`Check::follow`] has read the header.
+    pub(super) roster: Bytes,
 }
 
 impl Check {
     pub(super) fn new(path: &Path) -> Self {
-        Self { path: path.into(), buffer: vec![0; CHUNK_STEP], digest: Box::default(), layout: None, next: 0 }
+        Self {
+            path: path.into(),
+            buffer: vec![0; CHUNK_STEP],
+            digest: Box::default(),
+            layout: None,
+            next: 0,
+            roster: Bytes::new(),
+        }
     }
 
     /// The next chunk's content, if the chunk ends before `missing`, the part of the file that has not arrived yet.
@@ -274,8 +283,8 @@ impl Check {
     ) -> Result<Option<&[u8]>, SnapshotError> {
         // No header is longer than a chunk.
         if self.layout.is_none() && missing.start >= missing.end.min(CHUNK_STEP as u64) {
-            let (.., header_len) = self.header(file, missing.end.saturating_sub(TRAILER as u64))?;
-            self.layout = Layout::of(missing.end, header_len);
+            let (_, roster, header_len) = self.header(file, missing.end.saturating_sub(TRAILER as u64))?;
+            (self.layout, self.roster) = (Layout::of(missing.end, header_len), roster);
         }
         let Some(layout) = self.layout.filter(|layout| self.next < layout.chunks) else { return Ok(None) };
         let (offset, length) = layout.chunk(self.next);

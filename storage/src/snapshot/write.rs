@@ -93,13 +93,27 @@ impl<F: Fs> Writer<F> {
     /// # Errors
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<SnapshotId, SnapshotError> {
+        let id = self.end()?;
+        self.output.publish(id)
+    }
+
+    /// Writes the trailer, and opens the file without giving it a name. It is gone with the last clone of the reader.
+    ///
+    /// # Errors
+    /// As [`Writer::write`], and [`Reader::of_file`](super::Reader::of_file).
+    #[doc(hidden)]
+    pub fn into_reader(mut self) -> Result<super::Reader, SnapshotError> {
+        self.end()?;
+        super::Reader::of_file(self.output.temp, &self.output.path)
+    }
+
+    fn end(&mut self) -> Result<SnapshotId, SnapshotError> {
         self.output.usable()?;
         self.end_chunk()?;
         let length = self.output.offset + TRAILER as u64;
         let digest = *self.digest.finalize().as_bytes();
         self.output.append(&encode_trailer(&Trailer { content: self.content, length, digest }))?;
-        let id = SnapshotId { position: self.position, length, digest };
-        self.output.publish(id)
+        Ok(SnapshotId { position: self.position, length, digest })
     }
 
     /// Checksums and writes the current chunk, unless it is empty.
@@ -186,6 +200,12 @@ impl<F: Fs> Receiver<F> {
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
     pub fn read_back(&mut self) -> Result<Option<&[u8]>, SnapshotError> {
         self.check.follow(&self.output.temp, self.output.offset..self.id.length)
+    }
+
+    /// The encoded configuration in the header, once [`Receiver::read_back`] has returned content. Empty if there is none.
+    #[doc(hidden)]
+    pub fn roster(&self) -> &[u8] {
+        &self.check.roster
     }
 
     /// Restarts [`Receiver::read_back`] at the first chunk.

@@ -1,0 +1,137 @@
+//! The block cache, which all tables of a directory share. Index blocks have a share of their own: each saves a read for a
+//! thousand keys, and data blocks would push them out.
+
+use std::hash::{BuildHasherDefault, Hasher};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use bytes::Bytes;
+use quick_cache::sync::{Cache, DefaultLifecycle};
+use quick_cache::{OptionsBuilder, Weighter};
+
+use super::BLOCK_BYTES;
+
+/// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
+const ENTRY_BYTES: u64 = 192;
+/// The number is fixed, so that the same reads leave the same blocks on every machine.
+const SHARDS: usize = 4;
+/// The share of the blocks that were used more than once. The rest holds what was read ahead for a batch of writes.
+const HOT_SHARE: f64 = 0.7;
+
+/// A table's number in this cache, and an offset in it.
+type Key = (u64, u64);
+type Blocks = Cache<Key, Bytes, ByLength, BuildHasherDefault<KeyHasher>>;
+
+/// What a handle points to.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Index,
+    /// A data block, or a value that lies apart.
+    Data,
+}
+
+/// Recently read blocks, up to a number of bytes. Clones share them. It takes no memory before its first block.
+#[derive(Clone)]
+pub struct BlockCache(Arc<Shared>);
+
+struct Shared {
+    capacity: AtomicU64,
+    tables: AtomicU64,
+    /// Indexed by [`Kind`].
+    blocks: OnceLock<Option<[Blocks; 2]>>,
+}
+
+impl BlockCache {
+    /// An empty cache of this many bytes.
+    pub fn new(capacity: u64) -> Self {
+        Self(Arc::new(Shared { capacity: capacity.into(), tables: 0.into(), blocks: OnceLock::new() }))
+    }
+
+    /// Changes the number of bytes, and evicts what no longer fits.
+    pub fn resize(&self, capacity: u64) {
+        if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
+            let blocks = self.0.blocks.get().into_iter().flatten().flatten();
+            blocks.zip(shares(capacity)).for_each(|(blocks, share)| blocks.set_capacity(share));
+        }
+    }
+
+    /// The bytes that it holds.
+    pub fn bytes(&self) -> u64 {
+        self.0.blocks.get().into_iter().flatten().flatten().map(Blocks::weight).sum()
+    }
+
+    /// A number for a table that was just opened. A name would not do: a merge may replace a table under its own name.
+    pub(super) fn next_table(&self) -> u64 {
+        self.0.tables.fetch_add(1, Ordering::Relaxed)
+    }
+
+    #[inline]
+    pub(super) fn get(&self, kind: Kind, key: Key) -> Option<Bytes> {
+        self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)
+    }
+
+    pub(super) fn insert(&self, kind: Kind, key: Key, bytes: Bytes) {
+        let create = || {
+            let [index, data] = shares(self.0.capacity.load(Ordering::Relaxed)).map(blocks);
+            Some([index?, data?])
+        };
+        if let Some(blocks) = self.0.blocks.get_or_init(create) {
+            blocks[kind as usize].insert(key, bytes);
+        }
+    }
+}
+
+impl std::fmt::Debug for BlockCache {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BlockCache").field("capacity", &self.0.capacity).finish_non_exhaustive()
+    }
+}
+
+/// The bytes for each [`Kind`].
+fn shares(capacity: u64) -> [u64; 2] {
+    [capacity / 8 * 5, capacity / 8 * 3]
+}
+
+fn blocks(capacity: u64) -> Option<Blocks> {
+    let count = usize::try_from(capacity / BLOCK_BYTES as u64).ok()?.max(1);
+    let mut options = OptionsBuilder::new();
+    options
+        .shards(SHARDS)
+        .weight_capacity(capacity)
+        .estimated_items_capacity(count)
+        .hot_allocation(HOT_SHARE);
+    Some(Cache::with_options(
+        options.build().ok()?,
+        ByLength,
+        Default::default(),
+        DefaultLifecycle::default(),
+    ))
+}
+
+#[derive(Clone)]
+struct ByLength;
+
+impl Weighter<Key, Bytes> for ByLength {
+    fn weight(&self, _: &Key, bytes: &Bytes) -> u64 {
+        bytes.len() as u64 + ENTRY_BYTES
+    }
+}
+
+/// Has no random seed: the keys are our own, and the simulator repeats its runs.
+#[derive(Default)]
+struct KeyHasher(u64);
+
+impl Hasher for KeyHasher {
+    fn write(&mut self, bytes: &[u8]) {
+        bytes.iter().for_each(|byte| self.write_u64((*byte).into()));
+    }
+
+    fn write_u64(&mut self, number: u64) {
+        let product = u128::from(self.0 ^ number ^ 0xBF58_476D_1CE4_E5B9) * 0x9E37_79B9_7F4A_7C15;
+        self.0 = product as u64 ^ (product >> 64) as u64;
+    }
+
+    fn finish(&self) -> u64 {
+        self.0
+    }
+}

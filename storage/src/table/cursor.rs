@@ -1,0 +1,319 @@
+//! The records of one part of a table, in order. A cursor that has read a few blocks in a row reads ahead, and past the cache: a
+//! scan or a merge evicts nothing.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+
+use super::block::{Block, Handle, Value};
+use super::cache::Kind;
+use super::read::Table;
+use super::{Access, BLOCK_BYTES, Part, Record, TableError};
+
+/// The reads after a seek that go through the cache.
+const CACHED_READS: u32 = 4;
+/// Each further read fetches more, up to this many bytes.
+const READ_AHEAD_MAX: usize = 128 << 10;
+
+/// The order of keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Direction {
+    /// The lowest key comes first.
+    Ascending,
+    /// The highest key comes first.
+    Descending,
+}
+
+impl Direction {
+    /// Compares two keys by which comes first.
+    #[inline]
+    pub fn order(self, one: &[u8], other: &[u8]) -> std::cmp::Ordering {
+        match self {
+            Self::Ascending => one.cmp(other),
+            Self::Descending => other.cmp(one),
+        }
+    }
+}
+
+/// A position in one part of a table. After an error it is at no defined record.
+#[derive(Debug)]
+pub struct Cursor {
+    table: Table,
+    part: Part,
+    direction: Direction,
+    access: Access,
+    state: State,
+    /// The index blocks from the root down, each with the entry that leads to `data`.
+    path: Vec<(Block, usize)>,
+    data: Block,
+    /// The current entry of `data`, and what it holds.
+    at: usize,
+    key: Range<usize>,
+    version: u64,
+    value: Value,
+    /// The current value, if it lies apart and was read.
+    apart: Option<Bytes>,
+    /// Data blocks and values that were read since the last seek.
+    reads: u32,
+    /// Bytes that were read ahead, and their offset. They are not checked yet.
+    window: (Vec<u8>, u64),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum State {
+    /// At the first record, whose key the footer has: no block is read until more than that is needed.
+    Unread,
+    AtRecord,
+    Ended,
+}
+
+impl Cursor {
+    /// A cursor at the first record in this direction.
+    pub fn new(table: Table, part: Part, direction: Direction, access: Access) -> Self {
+        let state = if table.part(part).is_some() { State::Unread } else { State::Ended };
+        Self {
+            table,
+            part,
+            direction,
+            access,
+            state,
+            path: Vec::new(),
+            data: Block::default(),
+            at: 0,
+            key: 0..0,
+            version: 0,
+            value: Value::Inline(0..0),
+            apart: None,
+            reads: 0,
+            window: (Vec::new(), 0),
+        }
+    }
+
+    /// The table that it reads.
+    pub fn table(&self) -> &Table {
+        &self.table
+    }
+
+    /// The current key; `None` after the last record.
+    #[inline]
+    pub fn key(&self) -> Option<&[u8]> {
+        match self.state {
+            State::AtRecord => Some(&self.data.bytes[self.key.clone()]),
+            State::Unread => self.ends().map(|(first, _)| first),
+            State::Ended => None,
+        }
+    }
+
+    /// The first and the last key in this direction.
+    fn ends(&self) -> Option<(&[u8], &[u8])> {
+        let (lowest, highest) = self.table.key_range(self.part)?;
+        Some(if self.direction == Direction::Ascending { (lowest, highest) } else { (highest, lowest) })
+    }
+
+    /// The version of the current record.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    #[inline]
+    pub fn version(&mut self) -> Result<u64, TableError> {
+        self.read_first().map(|()| self.version)
+    }
+
+    /// The current record.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    #[inline]
+    pub fn record(&mut self) -> Result<Record<'_>, TableError> {
+        self.read_value()?;
+        let value = match &self.value {
+            Value::Inline(range) => &self.data.bytes[range.clone()],
+            Value::Apart(_) => self.apart.as_deref().unwrap_or_default(),
+        };
+        Ok(Record { part: self.part, key: &self.data.bytes[self.key.clone()], value, version: self.version })
+    }
+
+    /// The current key and value, which share the memory of their block.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    #[inline]
+    pub fn shared(&mut self) -> Result<(Bytes, Bytes), TableError> {
+        self.read_value()?;
+        let value = match &self.value {
+            Value::Inline(range) => self.data.bytes.slice(range.clone()),
+            Value::Apart(_) => self.apart.clone().unwrap_or_default(),
+        };
+        Ok((self.data.bytes.slice(self.key.clone()), value))
+    }
+
+    /// Moves to the next record.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    #[inline]
+    pub fn step(&mut self) -> Result<(), TableError> {
+        self.read_first()?;
+        match self.following(&self.data, self.at) {
+            _ if self.state == State::Ended => Ok(()),
+            Some(at) => self.enter(at),
+            None => self.next_block(),
+        }
+    }
+
+    /// Moves forward to `key`, or to the first record after it. A cursor that is there or beyond stays.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    pub fn seek(&mut self, key: &[u8]) -> Result<(), TableError> {
+        if self.key().is_none_or(|current| self.direction.order(current, key).is_ge()) {
+            return Ok(());
+        }
+        if self.ends().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
+            self.state = State::Ended;
+            return Ok(());
+        }
+        if self.state == State::AtRecord
+            && let Some(at) = self.entry_for(key)?
+        {
+            return self.enter(at);
+        }
+        self.reads = 0;
+        self.path.clear();
+        self.descend(self.table.root(self.part).clone(), Some(key))?;
+        match self.entry_for(key)? {
+            Some(at) => self.enter(at),
+            None => self.next_block(),
+        }
+    }
+
+    /// The first entry of the data block that does not come before `key`.
+    fn entry_for(&self, key: &[u8]) -> Result<Option<usize>, TableError> {
+        let found = match self.direction {
+            Direction::Ascending => {
+                self.data.partition_point(|other| other < key).map(|at| (at < self.data.count).then_some(at))
+            }
+            Direction::Descending => {
+                self.data.partition_point(|other| other <= key).map(|at| at.checked_sub(1))
+            }
+        };
+        self.table.well_formed(&self.data, found)
+    }
+
+    #[inline]
+    fn following(&self, block: &Block, at: usize) -> Option<usize> {
+        match self.direction {
+            Direction::Ascending => Some(at + 1).filter(|next| *next < block.count),
+            Direction::Descending => at.checked_sub(1),
+        }
+    }
+
+    fn first_of(&self, block: &Block) -> usize {
+        if self.direction == Direction::Ascending { 0 } else { block.count - 1 }
+    }
+
+    #[inline]
+    fn read_first(&mut self) -> Result<(), TableError> {
+        if self.state != State::Unread {
+            return Ok(());
+        }
+        self.path.clear();
+        self.descend(self.table.root(self.part).clone(), None)?;
+        self.enter(self.first_of(&self.data))?;
+        match self.key() == self.ends().map(|(first, _)| first) {
+            true => Ok(()),
+            false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
+        }
+    }
+
+    #[inline]
+    fn read_value(&mut self) -> Result<(), TableError> {
+        self.read_first()?;
+        if let (Value::Apart(handle), None) = (&self.value, &self.apart) {
+            self.apart = Some(self.fetch(Kind::Data, *handle)?);
+        }
+        Ok(())
+    }
+
+    #[inline]
+    fn enter(&mut self, at: usize) -> Result<(), TableError> {
+        let entry = self.data.entry(at).and_then(|(key, payload)| Some((key, self.data.record(payload)?)));
+        (self.key, (self.version, self.value)) = self.table.well_formed(&self.data, entry)?;
+        (self.state, self.at, self.apart) = (State::AtRecord, at, None);
+        Ok(())
+    }
+
+    fn next_block(&mut self) -> Result<(), TableError> {
+        self.state = State::Ended;
+        let before = self.data.offset;
+        while let Some((index, at)) = self.path.pop() {
+            if let Some(next) = self.following(&index, at) {
+                self.descend_through(index, next, None)?;
+                // Blocks lie in key order, so no file can lead a cursor through one of them twice.
+                if self.data.offset == before
+                    || (self.data.offset > before) != (self.direction == Direction::Ascending)
+                {
+                    return Err(self.table.damaged(self.data.offset, "the blocks are out of order"));
+                }
+                return self.enter(self.first_of(&self.data));
+            }
+        }
+        Ok(())
+    }
+
+    /// Goes from an index block down to the data block that would hold `key`, or to its first one.
+    fn descend(&mut self, index: Block, key: Option<&[u8]>) -> Result<(), TableError> {
+        let at = match key {
+            Some(key) => self.table.well_formed(&index, index.child_for(key))?,
+            None => self.first_of(&index),
+        };
+        self.descend_through(index, at, key)
+    }
+
+    fn descend_through(&mut self, index: Block, at: usize, key: Option<&[u8]>) -> Result<(), TableError> {
+        let handle = self.table.well_formed(&index, index.child(at))?;
+        self.path.push((index, at));
+        let is_index = self.table.part(self.part).is_some_and(|part| self.path.len() < part.levels);
+        let bytes = self.fetch(if is_index { Kind::Index } else { Kind::Data }, handle)?;
+        let block = self.table.block_of(bytes, handle)?;
+        if is_index {
+            return self.descend(block, key);
+        }
+        (self.data, self.key, self.value) = (block, 0..0, Value::Inline(0..0));
+        Ok(())
+    }
+
+    fn fetch(&mut self, kind: Kind, handle: Handle) -> Result<Bytes, TableError> {
+        self.reads = self.reads.saturating_add((kind == Kind::Data).into());
+        match (self.access, kind) {
+            _ if self.reads <= CACHED_READS => self.table.load(kind, handle, self.access),
+            (Access::Cached, _) => Err(TableError::NotCached),
+            (Access::Blocking, Kind::Index) => self.table.read(handle),
+            // Only a read of the block alone tells whether it is the block that is damaged.
+            (Access::Blocking, Kind::Data) => {
+                self.read_ahead(handle).map_or_else(|| self.table.read(handle), Ok)
+            }
+        }
+    }
+
+    /// The checked bytes of a handle from the window, which is moved there if necessary.
+    fn read_ahead(&mut self, handle: Handle) -> Option<Bytes> {
+        let (window, start) = &mut self.window;
+        if handle.offset < *start || handle.end() > *start + window.len() as u64 {
+            let length = (self.reads as usize).saturating_mul(2 * BLOCK_BYTES).min(READ_AHEAD_MAX) as u64;
+            if u64::from(handle.length) > length / 2 {
+                return None;
+            }
+            *start = match self.direction {
+                Direction::Ascending => handle.offset,
+                Direction::Descending => handle.end().saturating_sub(length),
+            };
+            window.resize(length.min(self.table.file_bytes().saturating_sub(*start)) as usize, 0);
+            if !self.table.read_unchecked(window, *start) {
+                window.clear();
+            }
+        }
+        let bytes = window.get((handle.offset - *start) as usize..)?.get(..handle.length as usize)?;
+        (crc32fast::hash(bytes) == handle.crc).then(|| Bytes::copy_from_slice(bytes))
+    }
+}

@@ -1,0 +1,266 @@
+//! The tables of one data directory. With these rules a crash at any point leaves a cover of the snapshot that the log records:
+//!
+//! 1. A table is synced and renamed, and the directory is synced, before a snapshot that needs it is written.
+//! 2. A merge takes only tables up to the *recorded* snapshot: the one whose record in the log is durable. Its result would
+//!    otherwise replace tables that the recorded snapshot needs by one that ends too late for it.
+//! 3. A table is unlinked only after a directory sync that followed the renaming of what replaces it.
+//! 4. A start ignores the tables above the recorded snapshot, and unlinks them once it has opened the others.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::BLOCK_BYTES;
+use super::cache::BlockCache;
+use super::merge::{Changes, Tombstones};
+use super::name::{TableName, cover};
+use super::read::Table;
+use super::write::Writer;
+use crate::fs::{File, Fs};
+use crate::node_file::Format;
+use crate::segment::IoFailed;
+use crate::snapshot::{OPEN, READ, SnapshotError};
+use crate::types::DiskId;
+use crate::wal::DirGuard;
+
+/// Opens, creates, merges and unlinks tables. Clones may work on different threads.
+#[derive(Clone)]
+pub struct TableDir<F: Fs> {
+    pub(super) fs: F,
+    pub(super) path: PathBuf,
+    pub(super) disk: DiskId,
+    pub(super) cache: BlockCache,
+    pub(super) block_bytes: usize,
+    guard: Option<DirGuard<F>>,
+    /// The bytes of all tables that are open or being written.
+    used: Arc<AtomicU64>,
+}
+
+impl<F: Fs> TableDir<F> {
+    /// The tables in `path`, a directory whose id is `disk`. Touches nothing.
+    pub fn new(fs: F, path: &Path, disk: DiskId, cache: BlockCache) -> Self {
+        Self {
+            fs,
+            path: path.into(),
+            disk,
+            cache,
+            block_bytes: BLOCK_BYTES,
+            guard: None,
+            used: Arc::default(),
+        }
+    }
+
+    /// Changes the directory only while it is the one that `guard` has locked, and keeps older releases out of it.
+    #[must_use]
+    pub fn guarded(self, guard: DirGuard<F>) -> Self {
+        Self { guard: Some(guard), ..self }
+    }
+
+    /// Writes blocks of another size than [`BLOCK_BYTES`]. Small ones give a few keys a deep index.
+    #[must_use]
+    pub fn with_block_bytes(self, bytes: usize) -> Self {
+        Self { block_bytes: bytes.clamp(16, 16 * BLOCK_BYTES), ..self }
+    }
+
+    /// The cache of the tables that it opens.
+    pub fn cache(&self) -> &BlockCache {
+        &self.cache
+    }
+
+    /// The bytes that tables can have here: what is free, and what they take now. `None`: not known.
+    pub fn room(&self) -> Option<u64> {
+        let before = self.used.load(Ordering::Relaxed);
+        let free = self.fs.available_space(&self.path).ok()?;
+        Some(free.saturating_add(before.max(self.used.load(Ordering::Relaxed))))
+    }
+
+    /// The names of all tables.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn list(&self) -> Result<Vec<TableName>, SnapshotError> {
+        let names = self.fs.list(&self.path).map_err(|error| SnapshotError::io(READ, &self.path, error))?;
+        Ok(names.iter().filter_map(|name| TableName::parse(name)).collect())
+    }
+
+    /// Opens one table.
+    ///
+    /// # Errors
+    /// It is missing, of another name or directory, or [`Table::open`] fails.
+    pub fn open(&self, name: TableName) -> Result<Table, SnapshotError> {
+        self.open_file(name).and_then(|file| self.table_of(file, name))
+    }
+
+    /// Opens the tables of the snapshot at `index`, oldest first. Changes nothing.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Missing`] names a gap between them. Otherwise as [`open`](Self::open).
+    pub fn open_cover(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
+        self.cover(&self.list()?, index)?.into_iter().map(|name| self.open(name)).collect()
+    }
+
+    /// For a start: opens the tables of the recorded snapshot at `index`, and then unlinks all others. With `index` 0 the map has
+    /// no tables.
+    ///
+    /// # Errors
+    /// As [`open_cover`](Self::open_cover), and then nothing was unlinked. Or a call has failed.
+    pub fn recover(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
+        let names = self.list()?;
+        let needed = self.cover(&names, index)?;
+        let open = |name: &TableName| {
+            let file = self.open_file(*name)?;
+            // A copy of the directory may not be durable yet.
+            file.sync_data().map_err(|error| SnapshotError::io("sync", &self.path_of(*name), error))?;
+            self.table_of(file, *name)
+        };
+        let tables = needed.iter().map(open).collect::<Result<_, _>>()?;
+        self.unlink(names.into_iter().filter(|name| !needed.contains(name)).collect())?;
+        Ok(tables)
+    }
+
+    /// Begins a table of what this node has applied. See [`Table::horizon`].
+    ///
+    /// # Errors
+    /// [`SnapshotError::NoSpace`], [`SnapshotError::Io`].
+    pub fn create(&self, name: TableName, horizon: u64) -> Result<Writer<F>, SnapshotError> {
+        Writer::create(self.clone(), name, horizon)
+    }
+
+    /// Begins a table of another member's [`Changes`], or of a whole map. This directory's own tables reach up to `recorded`.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Mismatch`] if the table would leave a gap. Otherwise as [`create`](Self::create).
+    pub fn receive(&self, name: TableName, recorded: u64) -> Result<Writer<F>, SnapshotError> {
+        if name.after > recorded {
+            let what = "the changes begin above this node's tables";
+            return Err(SnapshotError::Mismatch { path: self.path_of(name), what });
+        }
+        self.create(name, if name.after == 0 { name.through } else { 0 })
+    }
+
+    /// Merges those of these consecutive tables that end at or below `recorded`, the index of the recorded snapshot. The inputs
+    /// stay until [`unlink_obsolete`](Self::unlink_obsolete). `None`: there is none, or the merge was cancelled.
+    ///
+    /// # Errors
+    /// An input cannot be read, or the result cannot be written.
+    pub fn merge(
+        &self,
+        tables: &[Table],
+        recorded: u64,
+        tombstones: Tombstones,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<Option<Table>, SnapshotError> {
+        let inputs = &tables[..tables.partition_point(|table| table.name().through <= recorded)];
+        let Some(changes) = Changes::merged(inputs, tombstones) else { return Ok(None) };
+        let mut writer = self.create(changes.name(), changes.horizon())?;
+        let is_complete = changes.for_each(is_cancelled, |record| Ok(writer.add(record)?))?;
+        is_complete.then(|| writer.publish()).transpose()
+    }
+
+    /// Unlinks the tables that end at or below `recorded`, the index of the recorded snapshot, and that it does not need. A
+    /// snapshot that holds all pairs itself needs none.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Missing`] if a needed table is gone, and then nothing was unlinked. Or a call has failed.
+    pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<(), SnapshotError> {
+        let names = self.list()?;
+        let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
+        self.unlink(
+            names.into_iter().filter(|name| name.through <= recorded && !needed.contains(name)).collect(),
+        )
+    }
+
+    /// The names must have been listed before this call: another thread may have renamed a table, and not synced that yet.
+    fn unlink(&self, names: Vec<TableName>) -> Result<(), SnapshotError> {
+        if names.is_empty() {
+            return Ok(());
+        }
+        if let Some(guard) = &self.guard {
+            guard.recognize().map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io {
+                op,
+                path,
+                source,
+            })?;
+        }
+        self.sync()?;
+        for path in names.into_iter().map(|name| self.path_of(name)) {
+            sometimes!("a table was unlinked");
+            match self.fs.remove(&path).map_err(|error| SnapshotError::io("unlink", &path, error)) {
+                // Some file systems need space to unlink. A later call tries again.
+                Ok(()) | Err(SnapshotError::NoSpace { .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
+    /// Gives a synced file its name, durably.
+    pub(super) fn persist(&self, temp: F::Temp, path: &Path) -> Result<F::File, SnapshotError> {
+        self.guard.as_ref().map_or(Ok(()), |guard| guard.require(Format::Fourth))?;
+        let renamed = self.fs.persist(temp, path);
+        let file = renamed.map_err(|error| SnapshotError::io("rename a temporary file to", path, error))?;
+        self.sync().map(|()| file)
+    }
+
+    /// Makes the names of all tables durable.
+    ///
+    /// # Errors
+    /// [`SnapshotError::Io`].
+    pub fn sync(&self) -> Result<(), SnapshotError> {
+        let failed = |source| SnapshotError::Io { op: "sync directory", path: self.path.clone(), source };
+        self.fs.sync_dir(&self.path).map_err(failed)
+    }
+
+    fn cover(&self, names: &[TableName], index: u64) -> Result<Vec<TableName>, SnapshotError> {
+        cover(names, index).map_err(|gap| SnapshotError::Missing { path: self.path_of(gap) })
+    }
+
+    fn open_file(&self, name: TableName) -> Result<F::File, SnapshotError> {
+        let path = self.path_of(name);
+        self.fs.open(&path, false).map_err(|error| match error.kind() {
+            std::io::ErrorKind::NotFound => SnapshotError::Missing { path },
+            _ => SnapshotError::io(OPEN, &path, error),
+        })
+    }
+
+    fn table_of(&self, file: F::File, name: TableName) -> Result<Table, SnapshotError> {
+        let path = self.path_of(name);
+        match Table::open_counted(file, &path, &self.cache, Some(self.disk_use()))? {
+            table if table.name() != name => {
+                Err(SnapshotError::damaged(&path, 0, "it is another table, renamed"))
+            }
+            table if table.disk() != self.disk => {
+                Err(SnapshotError::damaged(&path, 0, "it was written for another data directory"))
+            }
+            table => Ok(table),
+        }
+    }
+
+    pub(super) fn path_of(&self, name: TableName) -> PathBuf {
+        self.path.join(name.to_string())
+    }
+
+    pub(super) fn disk_use(&self) -> DiskUse {
+        DiskUse { total: self.used.clone(), bytes: 0 }
+    }
+}
+
+/// One file's share of the bytes that a directory's tables take, until it is dropped.
+pub(super) struct DiskUse {
+    total: Arc<AtomicU64>,
+    bytes: u64,
+}
+
+impl DiskUse {
+    pub(super) fn grow_to(&mut self, bytes: u64) {
+        let more = bytes.saturating_sub(self.bytes);
+        self.total.fetch_add(more, Ordering::Relaxed);
+        self.bytes += more;
+    }
+}
+
+impl Drop for DiskUse {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

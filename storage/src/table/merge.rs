@@ -1,0 +1,117 @@
+//! The newest record of each key in consecutive tables, and which tombstones must stay among them.
+
+use super::cursor::{Cursor, Direction};
+use super::name::TableName;
+use super::read::Table;
+use super::{Access, Part, Record, TableError};
+
+/// Which tombstones a merge with the oldest table keeps. Any other merge keeps all: they hide pairs of older tables.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Tombstones {
+    /// Those that the oldest table did not have yet, for members that catch up.
+    KeepRecent,
+    /// None.
+    DropAll,
+}
+
+/// What has changed within a range of log indexes, as a table of that name holds it.
+#[derive(Debug)]
+pub struct Changes {
+    tables: Vec<Table>,
+    name: TableName,
+    horizon: u64,
+}
+
+impl Changes {
+    /// All that these consecutive tables hold, which are given oldest first. `None`: there is no table.
+    pub fn merged(tables: &[Table], tombstones: Tombstones) -> Option<Self> {
+        let (oldest, through) = (tables.first()?.name(), tables.last()?.name().through);
+        let horizon = match tombstones {
+            _ if oldest.after > 0 => 0,
+            Tombstones::KeepRecent => oldest.through,
+            Tombstones::DropAll => through,
+        };
+        Some(Self { tables: tables.into(), name: TableName { after: oldest.after, through }, horizon })
+    }
+
+    /// What a map that is at `index` lacks of the map of these tables. That is the whole map if tombstones since then are gone.
+    /// `None`: it lacks nothing.
+    pub fn since(tables: &[Table], index: u64) -> Option<Self> {
+        let through = Some(tables.last()?.name().through).filter(|through| index < *through)?;
+        let after = if index < tables.first()?.horizon() { 0 } else { index };
+        let tables = tables.iter().filter(|table| table.name().through > after).cloned().collect();
+        Some(Self {
+            tables,
+            name: TableName { after, through },
+            horizon: if after == 0 { through } else { 0 },
+        })
+    }
+
+    /// The range of log indexes.
+    pub fn name(&self) -> TableName {
+        self.name
+    }
+
+    /// See [`Table::horizon`].
+    pub fn horizon(&self) -> u64 {
+        self.horizon
+    }
+
+    /// Passes the records to `take` in key order, until `is_cancelled`. Returns whether it has passed all. Blocks on the disk.
+    ///
+    /// # Errors
+    /// A table cannot be read, or `take` has failed.
+    pub fn for_each(
+        &self,
+        is_cancelled: impl Fn() -> bool,
+        mut take: impl FnMut(Record<'_>) -> Result<(), TableError>,
+    ) -> Result<bool, TableError> {
+        let of_table = |(age, table): (usize, &Table)| {
+            [(Part::Pairs, self.name.after), (Part::Tombstones, self.name.after.max(self.horizon))].map(
+                |(part, after)| {
+                    let cursor = Cursor::new(table.clone(), part, Direction::Ascending, Access::Blocking);
+                    Box::new(Input { cursor, age, after })
+                },
+            )
+        };
+        let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
+        inputs.retain(|input| input.cursor.key().is_some());
+        inputs.sort_by(|one, other| one.rank().cmp(&other.rank()));
+        let mut last: Option<Vec<u8>> = None;
+        while let Some(first) = inputs.first_mut() {
+            if is_cancelled() {
+                return Ok(false);
+            }
+            if first.cursor.key() != last.as_deref() {
+                first.cursor.key().unwrap_or_default().clone_into(last.get_or_insert_default());
+                if first.cursor.version()? > first.after {
+                    take(first.cursor.record()?)?;
+                }
+            }
+            first.cursor.step()?;
+            if first.cursor.key().is_none() {
+                inputs.remove(0);
+            } else {
+                let passed = inputs[1..].iter().take_while(|other| other.rank() < inputs[0].rank()).count();
+                inputs[..=passed].rotate_left(1);
+            }
+        }
+        Ok(true)
+    }
+}
+
+/// One part of one table.
+struct Input {
+    cursor: Cursor,
+    /// 0 for the newest table.
+    age: usize,
+    /// Records up to this version are left out.
+    after: u64,
+}
+
+impl Input {
+    /// The lowest key comes first, and of equal keys the newest record.
+    fn rank(&self) -> (Option<&[u8]>, usize) {
+        (self.cursor.key(), self.age)
+    }
+}

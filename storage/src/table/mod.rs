@@ -1,0 +1,116 @@
+//! Tables: the sorted files (SSTables) of a map that is larger than memory.
+//!
+//! A table is immutable. It holds every key that changed within a range of log indexes, as of the end of that range: either as a
+//! pair, or as a tombstone. So each table is a true statement about the committed log, and any tables that [`cover`] the indexes
+//! up to a snapshot's give the same map. There is no manifest.
+//!
+//! | file        | job                                                                |
+//! |-------------|--------------------------------------------------------------------|
+//! | `block`     | the bytes of a block and of its Bloom filter                       |
+//! | `footer`    | the bytes at the end of a table                                    |
+//! | `write`     | [`Writer`]: sorted records in, a durable file out                  |
+//! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
+//! | `cursor`    | [`Cursor`]: the records in order, in either direction              |
+//! | `cache`     | [`BlockCache`]                                                     |
+//! | `merge`     | the newest record of each key in several tables                    |
+//! | `name`      | [`TableName`], and which tables make up a snapshot                 |
+//! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
+
+mod block;
+mod cache;
+mod cursor;
+mod directory;
+mod footer;
+mod merge;
+mod name;
+mod read;
+mod removed;
+#[cfg(test)]
+mod tests;
+mod write;
+
+pub use self::cache::BlockCache;
+pub use self::cursor::{Cursor, Direction};
+pub use self::directory::TableDir;
+pub use self::merge::{Changes, Tombstones};
+pub use self::name::{TableName, cover};
+pub use self::read::{Found, Table};
+pub use self::removed::RemovedRange;
+pub use self::write::Writer;
+use crate::snapshot::SnapshotError;
+
+/// The usual size of a block in bytes.
+pub const BLOCK_BYTES: usize = 4_096;
+/// What [`Table::record_bytes`] counts for a record besides its key and its value.
+pub const RECORD_OVERHEAD: u64 = 12;
+
+/// The two sorted parts of a table. No key is in both.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Part {
+    /// Keys with their values and versions.
+    Pairs,
+    /// Removed keys. The version of each is the log index of its removal.
+    Tombstones,
+}
+
+/// One record of a table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Record<'a> {
+    /// The part that holds it.
+    pub part: Part,
+    /// At most 64 KiB.
+    pub key: &'a [u8],
+    /// At most 1 MiB; empty in a tombstone.
+    pub value: &'a [u8],
+    /// The log index of the change.
+    pub version: u64,
+}
+
+/// Whether a read may wait for the disk.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Access {
+    /// It uses the block cache alone, and gives up early if it is long.
+    #[default]
+    Cached,
+    /// It reads the file.
+    Blocking,
+}
+
+/// Why a read has no result. Neither case says that a key is absent.
+#[derive(Debug, thiserror::Error)]
+pub enum TableError {
+    /// Only with [`Access::Cached`]: repeat the read on a thread that may block.
+    #[error("the read needs blocks that are not in the cache; repeat it on a thread that may block")]
+    NotCached,
+    /// The file is damaged, or a call on it has failed.
+    #[error(transparent)]
+    File(Box<SnapshotError>),
+}
+
+impl TableError {
+    /// Whether the table is damaged, so that no retry can succeed.
+    pub fn is_damage(&self) -> bool {
+        let Self::File(error) = self else { return false };
+        matches!(**error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
+    }
+}
+
+impl From<SnapshotError> for TableError {
+    #[cold]
+    fn from(error: SnapshotError) -> Self {
+        Self::File(Box::new(error))
+    }
+}
+
+impl From<TableError> for SnapshotError {
+    fn from(error: TableError) -> Self {
+        match error {
+            TableError::File(error) => *error,
+            TableError::NotCached => Self::Io {
+                op: crate::snapshot::READ,
+                path: "a table".into(),
+                source: std::io::ErrorKind::WouldBlock.into(),
+            },
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The names of tables, and which tables make up a snapshot.
+
+use std::cmp::Reverse;
+use std::fmt;
+
+/// The range of log indexes whose changes a table holds. Displayed, it is the file's name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct TableName {
+    /// The table has every key that changed after this index.
+    pub after: u64,
+    /// It has them as of this index, which is above `after`.
+    pub through: u64,
+}
+
+impl TableName {
+    /// The inverse of `to_string`; `None` for any name that it does not produce.
+    pub fn parse(name: &str) -> Option<Self> {
+        let (after, through) = name.strip_prefix("table-")?.split_once('-')?;
+        let number = |digits| u64::from_str_radix(digits, 16).ok();
+        let parsed = Self { after: number(after)?, through: number(through)? };
+        (parsed.after < parsed.through && parsed.to_string() == name).then_some(parsed)
+    }
+}
+
+impl fmt::Display for TableName {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "table-{:016x}-{:016x}", self.after, self.through)
+    }
+}
+
+/// The tables of the snapshot at `index`, oldest first: those that end at or below it, and that no other of these contains.
+///
+/// # Errors
+/// The first range of indexes that no table covers.
+pub fn cover(names: &[TableName], index: u64) -> Result<Vec<TableName>, TableName> {
+    let mut candidates: Vec<_> = names.iter().copied().filter(|name| name.through <= index).collect();
+    candidates.sort_by_key(|name| (name.after, Reverse(name.through)));
+    let (mut chosen, mut covered) = (Vec::new(), 0);
+    for name in candidates {
+        if name.after > covered {
+            return Err(TableName { after: covered, through: name.after });
+        }
+        if name.through > covered {
+            covered = name.through;
+            chosen.push(name);
+        }
+    }
+    if covered < index { Err(TableName { after: covered, through: index }) } else { Ok(chosen) }
+}

@@ -1,0 +1,297 @@
+//! An open table. Every byte that it returns has passed its checksum.
+
+use std::fmt;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+
+use super::block::{self, Block, Handle, Value};
+use super::cache::{BlockCache, Kind};
+use super::cursor::{Cursor, Direction};
+use super::directory::DiskUse;
+use super::footer::{Footer, PartFooter};
+use super::name::TableName;
+use super::removed::{RemovedRange, RemovedRanges};
+use super::{Access, Part, RECORD_OVERHEAD, TableError};
+use crate::fs::File;
+use crate::media;
+use crate::snapshot::{READ, SnapshotError};
+use crate::types::DiskId;
+
+/// An immutable sorted file. Clones share it, and keep it readable after it is unlinked. Dropping the last one closes the file,
+/// which is slow if that frees its space.
+#[derive(Clone)]
+pub struct Table(Arc<Shared>);
+
+// Nothing in it changes, but for caches.
+impl std::panic::UnwindSafe for Table {}
+impl std::panic::RefUnwindSafe for Table {}
+
+struct Shared {
+    file: Box<dyn File>,
+    path: PathBuf,
+    length: u64,
+    footer: Footer,
+    /// Indexed by [`Part`]. That of a part without records is empty.
+    roots: [Block; 2],
+    cache: BlockCache,
+    number: u64,
+    removed: Mutex<RemovedRanges>,
+    /// Declared after the file, so that its bytes count until they are free.
+    _disk_use: Option<DiskUse>,
+}
+
+/// What a table has under a key.
+#[derive(Clone, Debug)]
+pub struct Found {
+    /// The log index of the change.
+    pub version: u64,
+    block: Bytes,
+    value: Value,
+}
+
+impl Found {
+    /// The length of the value, which is known without reading it.
+    pub fn value_length(&self) -> usize {
+        match &self.value {
+            Value::Inline(range) => range.len(),
+            Value::Apart(handle) => handle.length as usize,
+        }
+    }
+}
+
+impl Table {
+    /// Reads the footer and the roots of a file. `path` is for messages.
+    ///
+    /// # Errors
+    /// Those bytes are damaged, of a later format, or cannot be read.
+    pub fn open(file: impl File, path: &Path, cache: &BlockCache) -> Result<Self, SnapshotError> {
+        Self::open_counted(file, path, cache, None)
+    }
+
+    pub(super) fn open_counted(
+        file: impl File,
+        path: &Path,
+        cache: &BlockCache,
+        mut disk_use: Option<DiskUse>,
+    ) -> Result<Self, SnapshotError> {
+        let length = file.len().map_err(|error| SnapshotError::io(READ, path, error))?;
+        disk_use.iter_mut().for_each(|disk_use| disk_use.grow_to(length));
+        let mut shared = Shared {
+            footer: Footer::read(&file, path, length)?,
+            file: Box::new(file),
+            path: path.into(),
+            length,
+            roots: Default::default(),
+            cache: cache.clone(),
+            number: cache.next_table(),
+            removed: Mutex::default(),
+            _disk_use: disk_use,
+        };
+        for part in [Part::Pairs, Part::Tombstones] {
+            if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
+                shared.roots[part as usize] = shared.block_of(shared.read(root)?, root)?;
+            }
+        }
+        Ok(Self(Arc::new(shared)))
+    }
+
+    /// The range of log indexes whose changes it holds.
+    pub fn name(&self) -> TableName {
+        self.0.footer.name
+    }
+
+    /// The directory that it was written for.
+    pub fn disk(&self) -> DiskId {
+        self.0.footer.disk
+    }
+
+    /// It has every tombstone above this index. Only a table that begins at index 0 may lack any.
+    pub fn horizon(&self) -> u64 {
+        self.0.footer.horizon
+    }
+
+    /// The length of its file.
+    pub fn file_bytes(&self) -> u64 {
+        self.0.length
+    }
+
+    /// The bytes of its keys and values, and [`RECORD_OVERHEAD`] for each record.
+    pub fn record_bytes(&self) -> u64 {
+        self.0.footer.parts.iter().flatten().map(|part| part.bytes + part.records * RECORD_OVERHEAD).sum()
+    }
+
+    /// The first and the last key of a part; `None` if it has no records.
+    #[inline]
+    pub fn key_range(&self, part: Part) -> Option<(&Bytes, &Bytes)> {
+        self.part(part).map(|part| (&part.first_key, &part.last_key))
+    }
+
+    /// Whether both are clones of one table.
+    pub fn is(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+
+    /// Whether there is another clone.
+    pub fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
+
+    /// Looks a key up in one part.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    pub fn get(&self, part: Part, key: &[u8], access: Access) -> Result<Option<Found>, TableError> {
+        let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
+        let Some(footer) = self.part(part).filter(in_range) else { return Ok(None) };
+        let child =
+            |index: &Block| self.well_formed(index, index.child_for(key).and_then(|at| index.child(at)));
+        let mut below = None;
+        for _ in 1..footer.levels {
+            below =
+                Some(self.block(Kind::Index, child(below.as_ref().unwrap_or(self.root(part)))?, access)?);
+        }
+        let index = below.as_ref().unwrap_or(self.root(part));
+        if !self.well_formed(index, index.may_hold(block::hash(key)))? {
+            return Ok(None);
+        }
+        let data = self.block(Kind::Data, child(index)?, access)?;
+        let at = self.well_formed(&data, data.partition_point(|other| other < key))?;
+        if at == data.count {
+            return Ok(None);
+        }
+        let (found, payload) = self.well_formed(&data, data.entry(at))?;
+        if data.bytes[found] != *key {
+            return Ok(None);
+        }
+        let (version, value) = self.well_formed(&data, data.record(payload))?;
+        Ok(Some(Found { version, block: data.bytes, value }))
+    }
+
+    /// The value of a record that [`get`](Self::get) has found in this table. It keeps no block in memory.
+    ///
+    /// # Errors
+    /// See [`TableError`].
+    pub fn value(&self, found: &Found, access: Access) -> Result<Bytes, TableError> {
+        match &found.value {
+            Value::Inline(range) => Ok(Bytes::copy_from_slice(&found.block[range.clone()])),
+            Value::Apart(handle) => self.load(Kind::Data, *handle, access),
+        }
+    }
+
+    /// Notes that newer tombstones hide all of this table's pairs in a range.
+    pub fn note_removed(&self, range: RemovedRange) {
+        self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).note(range);
+    }
+
+    /// A noted range that holds `key`, and whose removals were all before `index`.
+    pub fn removed_around(&self, key: &[u8], index: u64) -> Option<RemovedRange> {
+        self.0.removed.lock().unwrap_or_else(PoisonError::into_inner).around(key, index)
+    }
+
+    /// Reads every byte that is not in the cache, and checks the order, the versions and the number of the records.
+    ///
+    /// # Errors
+    /// The first damage, or a failed read.
+    pub fn verify(&self) -> Result<(), SnapshotError> {
+        let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
+        for part in [Part::Pairs, Part::Tombstones] {
+            let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
+            let mut cursor = Cursor::new(self.clone(), part, Direction::Ascending, Access::Blocking);
+            while cursor.key().is_some() {
+                let record = cursor.record()?;
+                if records > 0 && *record.key <= *last || record.version <= after || record.version > through
+                {
+                    return Err(damaged("a record is out of order, or of another range of the log").into());
+                }
+                (records, bytes) = (records + 1, bytes + (record.key.len() + record.value.len()) as u64);
+                record.key.clone_into(&mut last);
+                cursor.step()?;
+            }
+            let is_described =
+                |it: &PartFooter| (it.records, it.bytes, &*it.last_key) == (records, bytes, &last);
+            if !self.part(part).is_none_or(is_described) {
+                return Err(damaged("the footer describes other records").into());
+            }
+        }
+        Ok(())
+    }
+
+    #[inline]
+    pub(super) fn part(&self, part: Part) -> Option<&PartFooter> {
+        self.0.footer.parts[part as usize].as_ref()
+    }
+
+    pub(super) fn root(&self, part: Part) -> &Block {
+        &self.0.roots[part as usize]
+    }
+
+    fn block(&self, kind: Kind, handle: Handle, access: Access) -> Result<Block, TableError> {
+        self.block_of(self.load(kind, handle, access)?, handle)
+    }
+
+    pub(super) fn block_of(&self, bytes: Bytes, handle: Handle) -> Result<Block, TableError> {
+        self.0.block_of(bytes, handle)
+    }
+
+    /// The bytes of a handle, through the cache.
+    pub(super) fn load(&self, kind: Kind, handle: Handle, access: Access) -> Result<Bytes, TableError> {
+        match (self.0.cache.get(kind, (self.0.number, handle.offset)), access) {
+            (Some(bytes), _) => Ok(bytes),
+            (None, Access::Cached) => Err(TableError::NotCached),
+            (None, Access::Blocking) => {
+                let bytes = self.0.read(handle)?;
+                self.0.cache.insert(kind, (self.0.number, handle.offset), bytes.clone());
+                Ok(bytes)
+            }
+        }
+    }
+
+    /// The bytes of a handle, from the file.
+    pub(super) fn read(&self, handle: Handle) -> Result<Bytes, TableError> {
+        self.0.read(handle)
+    }
+
+    /// Fills `buffer` from `offset` on. `false`: the read has failed. The caller checks the bytes.
+    pub(super) fn read_unchecked(&self, buffer: &mut [u8], offset: u64) -> bool {
+        crate::fs::read_exact_at(&*self.0.file, buffer, offset).is_ok()
+    }
+
+    /// What was decoded from `block`.
+    #[inline]
+    pub(super) fn well_formed<T>(&self, block: &Block, decoded: Option<T>) -> Result<T, TableError> {
+        decoded.ok_or_else(|| self.damaged(block.offset, MALFORMED))
+    }
+
+    #[cold]
+    pub(super) fn damaged(&self, offset: u64, what: &'static str) -> TableError {
+        SnapshotError::damaged(&self.0.path, offset, what).into()
+    }
+}
+
+const MALFORMED: &str = "a block is malformed";
+
+impl Shared {
+    fn read(&self, handle: Handle) -> Result<Bytes, TableError> {
+        let mut bytes = vec![0; handle.length as usize];
+        media::read(&*self.file, &mut bytes, handle.offset)
+            .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
+        if crc32fast::hash(&bytes) != handle.crc {
+            let what = "a block's checksum does not match";
+            return Err(SnapshotError::damaged(&self.path, handle.offset, what).into());
+        }
+        Ok(bytes.into())
+    }
+
+    fn block_of(&self, bytes: Bytes, handle: Handle) -> Result<Block, TableError> {
+        let malformed = || SnapshotError::damaged(&self.path, handle.offset, MALFORMED).into();
+        Block::new(bytes, handle.offset).ok_or_else(malformed)
+    }
+}
+
+impl fmt::Debug for Table {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} of {} bytes", self.name(), self.0.length)
+    }
+}

@@ -1,0 +1,143 @@
+//! Tables against a plain map. `tests/crash` has the cuts and the flipped bits.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use super::*;
+use crate::fs::Fs;
+use crate::model::{ModelFs, Random};
+
+use crate::types::DiskId;
+
+/// The value of each key, or `None` for a tombstone, and its version.
+type Records = BTreeMap<Vec<u8>, (Option<Vec<u8>>, u64)>;
+
+fn directory(block_bytes: usize) -> TableDir<ModelFs> {
+    let (fs, path) = (ModelFs::new(1), Path::new("/data"));
+    fs.create_dir_all(path).unwrap();
+    TableDir::new(fs, path, DiskId([7; 16]), BlockCache::new(1 << 20)).with_block_bytes(block_bytes)
+}
+
+fn write(dir: &TableDir<ModelFs>, name: TableName, records: &Records) -> Table {
+    let mut writer = dir.create(name, 0).unwrap();
+    for (key, (value, version)) in records {
+        let part = if value.is_some() { Part::Pairs } else { Part::Tombstones };
+        writer
+            .add(Record { part, key, value: value.as_deref().unwrap_or_default(), version: *version })
+            .unwrap();
+    }
+    writer.publish().unwrap()
+}
+
+fn random_key(random: &mut Random) -> Vec<u8> {
+    let prefix = vec![b'k'; [0, 0, 3, 90][random.below(4) as usize]];
+    [prefix, random.below(600).to_string().into_bytes()].concat()
+}
+
+fn random_records(random: &mut Random, name: TableName) -> Records {
+    let count = [0, 1, 30, 900][random.below(4) as usize];
+    let record = |_| {
+        let length = [0, 5, 40, 3_000][random.below(4) as usize];
+        let value = (random.below(4) > 0).then(|| vec![random.below(256) as u8; length]);
+        (random_key(random), (value, name.after + 1 + random.below(name.through - name.after)))
+    };
+    (0..count).map(record).collect()
+}
+
+fn read_all(table: &Table) -> Records {
+    let mut all = Records::new();
+    for part in [Part::Pairs, Part::Tombstones] {
+        let mut cursor = Cursor::new(table.clone(), part, Direction::Ascending, Access::Blocking);
+        while cursor.key().is_some() {
+            let Record { key, value, version, .. } = cursor.record().unwrap();
+            assert!(all.insert(key.into(), ((part == Part::Pairs).then(|| value.into()), version)).is_none());
+            cursor.step().unwrap();
+        }
+    }
+    all
+}
+
+#[test]
+fn lookups_and_cursors_in_both_directions_agree_with_a_plain_map() {
+    for seed in 0..40 {
+        let (mut random, name) = (Random::new(seed), TableName { after: 3, through: 900 });
+        let (dir, records) =
+            (directory([64, 300, BLOCK_BYTES][seed as usize % 3]), random_records(&mut random, name));
+        let table = write(&dir, name, &records);
+        table.verify().unwrap();
+        assert_eq!(read_all(&table), records, "seed {seed}");
+        let pairs: Vec<_> =
+            records.iter().filter(|(_, (value, _))| value.is_some()).map(|(key, _)| &key[..]).collect();
+        for key in (0..100).map(|_| random_key(&mut random)) {
+            let found = table.get(Part::Pairs, &key, Access::Blocking).unwrap();
+            let found = found
+                .map(|found| (Some(table.value(&found, Access::Blocking).unwrap().into()), found.version));
+            assert_eq!(found.as_ref(), records.get(&key).filter(|(value, _)| value.is_some()), "seed {seed}");
+            for direction in [Direction::Ascending, Direction::Descending] {
+                let mut expected: Vec<_> =
+                    pairs.iter().filter(|other| direction.order(other, &key).is_ge()).collect();
+                expected.sort_by(|one, other| direction.order(one, other));
+                let mut cursor = Cursor::new(table.clone(), Part::Pairs, direction, Access::Blocking);
+                cursor.seek(&key).unwrap();
+                for at in 0..=expected.len().min(40) {
+                    assert_eq!(cursor.key(), expected.get(at).map(|key| **key), "seed {seed}");
+                    cursor.step().unwrap();
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon() {
+    for seed in 0..30 {
+        let (mut random, dir) = (Random::new(seed), directory(200));
+        let names = [0, 100, 200].map(|after| TableName { after, through: after + 100 });
+        let records = names.map(|name| random_records(&mut random, name));
+        let tables: Vec<_> =
+            names.iter().zip(&records).map(|(name, records)| write(&dir, *name, records)).collect();
+        for (from, tombstones, horizon) in
+            [(1, Tombstones::DropAll, 0), (0, Tombstones::KeepRecent, 100), (0, Tombstones::DropAll, 300)]
+        {
+            let mut expected: Records =
+                records[from..].iter().flatten().map(|(key, it)| (key.clone(), it.clone())).collect();
+            expected.retain(|_, (value, version)| value.is_some() || *version > horizon);
+            let merged = dir.merge(&tables[from..], 300, tombstones, || false).unwrap().unwrap();
+            assert_eq!((merged.horizon(), read_all(&merged)), (horizon, expected), "seed {seed}");
+        }
+    }
+}
+
+#[test]
+fn a_cached_read_gives_up_until_a_blocking_one_has_filled_the_cache() {
+    let records = (0..500_u32).map(|number| (number.to_be_bytes().into(), (Some(vec![1; 20]), 1))).collect();
+    let table = write(&directory(64), TableName { after: 0, through: 1 }, &records);
+    let get = |access| table.get(Part::Pairs, &77_u32.to_be_bytes(), access).map(|found| found.is_some());
+    assert!(matches!(get(Access::Cached), Err(TableError::NotCached)));
+    assert!(get(Access::Blocking).unwrap() && get(Access::Cached).unwrap());
+}
+
+#[test]
+fn the_longest_keys_and_values_fit_and_the_index_stays_small() {
+    let key = |number: u8| [vec![7; (64 << 10) - 1], vec![number]].concat();
+    let records: Records = (0..200)
+        .map(|number| (key(number), (Some(vec![number; usize::from(number == 9) << 20]), 1)))
+        .collect();
+    let table = write(&directory(BLOCK_BYTES), TableName { after: 0, through: 1 }, &records);
+    assert!(read_all(&table) == records);
+    assert!(table.file_bytes() < table.record_bytes() / 4 * 5, "{table:?}");
+}
+
+#[test]
+fn the_cover_leaves_out_contained_and_later_tables_and_names_a_gap() {
+    let names = |ranges: &[(u64, u64)]| -> Vec<_> {
+        ranges.iter().map(|&(after, through)| TableName { after, through }).collect()
+    };
+    let all = names(&[(0, 4), (4, 6), (6, 9), (4, 9), (9, 12), (0, 12), (7, 10)]);
+    assert_eq!(cover(&all, 9), Ok(names(&[(0, 4), (4, 9)])));
+    assert_eq!(cover(&all, 10), Ok(names(&[(0, 4), (4, 9), (7, 10)])));
+    assert_eq!(cover(&all, 12), Ok(names(&[(0, 12)])));
+    assert_eq!(cover(&all, 11), Err(TableName { after: 10, through: 11 }));
+    assert_eq!(cover(&all[1..], 9), Err(TableName { after: 0, through: 4 }));
+    assert_eq!(cover(&all, 0), Ok(Vec::new()));
+}

@@ -1,0 +1,220 @@
+//! Writes a table in one pass, holding one block of each level in memory.
+
+use std::path::PathBuf;
+
+use bytes::Bytes;
+
+use super::block::{self, BlockBuilder, Handle, put_varint};
+use super::directory::{DiskUse, TableDir};
+use super::footer::{Footer, MAGIC, PartFooter};
+use super::name::TableName;
+use super::read::Table;
+use super::{Part, Record};
+use crate::fs::{File, Fs, write_all_at};
+use crate::snapshot::{MAKE, SnapshotError};
+
+const KEY_BYTES_MAX: usize = 64 << 10;
+const VALUE_BYTES_MAX: usize = 1 << 20;
+/// A block is at least this many times as long as its key in the index, so that long keys do not make the index large.
+const BLOCK_PER_KEY: usize = 8;
+/// Index blocks above the lowest level are this many times as long as other blocks.
+const UPPER_BLOCKS: usize = 4;
+/// Bytes that are written at once.
+const BUFFER_BYTES: usize = 256 << 10;
+/// Bytes between two syncs, so that the log's next sync does not wait for a whole table.
+const SYNC_BYTES: u64 = 4 << 20;
+
+/// Writes one table. Dropped unpublished, it leaves nothing behind.
+pub struct Writer<F: Fs> {
+    dir: TableDir<F>,
+    output: Output<F>,
+    name: TableName,
+    horizon: u64,
+    /// Indexed by [`Part`].
+    parts: [PartBuilder; 2],
+    has_failed: bool,
+}
+
+struct Output<F: Fs> {
+    temp: F::Temp,
+    /// The final path.
+    path: PathBuf,
+    block_bytes: usize,
+    /// The bytes after `written`.
+    buffer: Vec<u8>,
+    written: u64,
+    synced: u64,
+    disk_use: DiskUse,
+}
+
+#[derive(Default)]
+struct PartBuilder {
+    /// The block that is being filled on each level: the data block first, then the index blocks.
+    levels: Vec<BlockBuilder>,
+    /// Of the keys below the lowest index block, and of those in the data block.
+    hashes: Vec<u32>,
+    footer: PartFooter,
+    last_key: Vec<u8>,
+}
+
+impl<F: Fs> Writer<F> {
+    pub(super) fn create(dir: TableDir<F>, name: TableName, horizon: u64) -> Result<Self, SnapshotError> {
+        let path = dir.path_of(name);
+        let temp = dir.fs.temp(&dir.path).map_err(|error| SnapshotError::io(MAKE, &path, error))?;
+        let (block_bytes, disk_use) = (dir.block_bytes, dir.disk_use());
+        let output =
+            Output { temp, path, block_bytes, buffer: MAGIC.into(), written: 0, synced: 0, disk_use };
+        Ok(Self { dir, output, name, horizon, parts: Default::default(), has_failed: false })
+    }
+
+    /// Adds a record whose key is above all others of its part.
+    ///
+    /// # Errors
+    /// [`SnapshotError::NoSpace`] or [`SnapshotError::Io`]; [`SnapshotError::Unsupported`] for a record that is out of order or
+    /// too long. Every later call returns [`SnapshotError::Failed`].
+    pub fn add(&mut self, record: Record<'_>) -> Result<(), SnapshotError> {
+        self.check_usable()?;
+        self.has_failed = true;
+        let part = &mut self.parts[record.part as usize];
+        let is_in_order = part.footer.records == 0 || *record.key > *part.last_key;
+        if !is_in_order || record.key.len() > KEY_BYTES_MAX || record.value.len() > VALUE_BYTES_MAX {
+            let what = "a record that is out of order or too long";
+            return Err(SnapshotError::Unsupported { path: self.output.path.clone(), what });
+        }
+        part.add(record, &mut self.output);
+        if self.output.buffer.len() >= BUFFER_BYTES {
+            self.output.write()?;
+        }
+        self.has_failed = false;
+        Ok(())
+    }
+
+    /// Writes the footer, syncs the file, renames it and syncs the directory. It replaces a table of the same name.
+    ///
+    /// # Errors
+    /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
+    pub fn publish(mut self) -> Result<Table, SnapshotError> {
+        self.check_usable()?;
+        let parts =
+            [Part::Pairs, Part::Tombstones].map(|part| self.parts[part as usize].finish(&mut self.output));
+        Footer { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
+            .put(&mut self.output.buffer);
+        self.output.write()?;
+        self.output.sync()?;
+        let Output { temp, path, disk_use, .. } = self.output;
+        let file = self.dir.persist(temp, &path)?;
+        Table::open_counted(file, &path, &self.dir.cache, Some(disk_use))
+    }
+
+    fn check_usable(&self) -> Result<(), SnapshotError> {
+        if self.has_failed { Err(SnapshotError::Failed { path: self.output.path.clone() }) } else { Ok(()) }
+    }
+}
+
+impl PartBuilder {
+    fn add<F: Fs>(&mut self, Record { key, value, version, .. }: Record<'_>, output: &mut Output<F>) {
+        if self.levels.is_empty() {
+            self.levels.resize_with(2, BlockBuilder::default);
+            self.footer.first_key = Bytes::copy_from_slice(key);
+        }
+        let is_apart = value.len() > output.block_bytes / 2;
+        let length = BlockBuilder::ENTRY_OVERHEAD + key.len() + if is_apart { 0 } else { value.len() };
+        let (data, room) = (&self.levels[0], output.room());
+        if data.count() > 0 && data.length() + length > room {
+            let shared = key.iter().zip(&self.last_key).take_while(|(one, other)| one == other).count();
+            if data.length() >= BLOCK_PER_KEY * shared {
+                // A block that ends at a boundary of the disk's pages costs one page to read, and lets the next begin at one.
+                let gap = room.saturating_sub(data.length());
+                self.end_block(0, if gap <= output.block_bytes / 8 { gap } else { 0 }, output);
+                key[..=shared].clone_into(&mut self.levels[0].separator);
+            }
+        }
+        let apart = is_apart.then(|| output.append(|out| out.extend_from_slice(value)));
+        let payload = self.levels[0].begin_entry(key);
+        put_varint(payload, version);
+        payload.push(is_apart.into());
+        match apart {
+            Some(handle) => handle.put(payload),
+            None => payload.extend_from_slice(value),
+        }
+        self.hashes.push(block::hash(key));
+        self.footer.records += 1;
+        self.footer.bytes += (key.len() + value.len()) as u64;
+        key.clone_into(&mut self.last_key);
+    }
+
+    /// Writes the block of one level, and enters it in the level above.
+    fn end_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut Output<F>) {
+        let handle = self.write_block(level, padding, output);
+        if self.levels.len() == level + 1 {
+            self.levels.push(BlockBuilder::default());
+        }
+        let [.., child, parent] = &mut self.levels[..level + 2] else { return };
+        if parent.count() == 0 {
+            parent.separator.clone_from(&child.separator);
+        }
+        handle.put(parent.begin_entry(&child.separator));
+        let (length, enough) = match level {
+            0 => (parent.length() + block::filter_bytes(self.hashes.len()), output.block_bytes),
+            _ => (parent.length(), UPPER_BLOCKS * output.block_bytes),
+        };
+        if parent.count() >= 2 && length >= enough.max(BLOCK_PER_KEY * child.separator.len()) {
+            self.end_block(level + 1, 0, output);
+        }
+    }
+
+    fn write_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut Output<F>) -> Handle {
+        let hashes = if level == 1 { std::mem::take(&mut self.hashes) } else { Vec::new() };
+        let extra = padding + block::filter_bytes(hashes.len());
+        output.append(|out| self.levels[level].finish(extra, &hashes, out))
+    }
+
+    /// Writes the blocks that are left. `None`: the part has no records.
+    fn finish<F: Fs>(&mut self, output: &mut Output<F>) -> Option<PartFooter> {
+        let mut level = 0;
+        while level < self.levels.len().checked_sub(1)? {
+            if self.levels[level].count() > 0 {
+                self.end_block(level, 0, output);
+            }
+            level += 1;
+        }
+        let (root, last_key) = (self.write_block(level, 0, output), Bytes::copy_from_slice(&self.last_key));
+        Some(PartFooter { levels: level, root, last_key, ..self.footer.clone() })
+    }
+}
+
+impl<F: Fs> Output<F> {
+    fn offset(&self) -> u64 {
+        self.written + self.buffer.len() as u64
+    }
+
+    /// The length at which a block that begins now ends at a multiple of the block size, without being very short.
+    fn room(&self) -> usize {
+        let room = self.block_bytes - (self.offset() % self.block_bytes as u64) as usize;
+        if room < self.block_bytes / 4 { room + self.block_bytes } else { room }
+    }
+
+    fn append(&mut self, put: impl FnOnce(&mut Vec<u8>)) -> Handle {
+        let (offset, start) = (self.offset(), self.buffer.len());
+        put(&mut self.buffer);
+        let bytes = &self.buffer[start..];
+        Handle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
+    }
+
+    fn write(&mut self) -> Result<(), SnapshotError> {
+        write_all_at(&self.temp, &self.buffer, self.written)
+            .map_err(|error| SnapshotError::io("write", &self.path, error))?;
+        self.written = self.offset();
+        self.buffer.clear();
+        self.disk_use.grow_to(self.written);
+        if self.written - self.synced >= SYNC_BYTES { self.sync() } else { Ok(()) }
+    }
+
+    fn sync(&mut self) -> Result<(), SnapshotError> {
+        if self.synced < self.written {
+            self.temp.sync_data().map_err(|error| SnapshotError::io("sync", &self.path, error))?;
+        }
+        self.synced = self.written;
+        Ok(())
+    }
+}
