@@ -586,7 +586,8 @@ impl Contents {
 
     /// A page of pairs, as [`Clerk::scan`] returns it.
     pub fn scan(&self, scan: &Scan) -> Page {
-        self.map.scan(scan)
+        // Only a table can fail, and a backup is loaded into memory.
+        self.map.scan(scan).unwrap_or_default()
     }
 
     /// The key's remaining TTL when the backup was taken. `None`: the key has no TTL, or is absent.

@@ -266,7 +266,11 @@ impl Error {
 /// The end of the message of [`Error::QuotaExceeded`].
 fn way_out(set_by: Option<QuotaSource>) -> String {
     let memory = match set_by {
+        Some(QuotaSource::Ttls) => {
+            return " by TTLs, which stay in memory: delete keys that have one, wait until they expire, or add memory".into();
+        }
         Some(QuotaSource::Setting) => "",
+        Some(QuotaSource::Disk { .. }) => " free disk space,",
         Some(QuotaSource::Member { .. }) => " give that node more memory, remove it if it is gone for good,",
         Some(QuotaSource::Process { .. }) | None => " add memory,",
     };

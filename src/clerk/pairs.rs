@@ -73,7 +73,7 @@ impl Clerk {
         let lent = self
             .lent_state(&scan)
             .await?
-            .map(|loan| self.read_state(&loan, SnapshotRead::PageBack, scan.clone()));
+            .and_then(|loan| self.read_state(&loan, SnapshotRead::PageBack, scan.clone()));
         match lent {
             Some(Answer::Snapshot { response: SnapshotResponse::Page(page), .. }) => Ok(page),
             Some(other) => Err(unexpected(&other)),

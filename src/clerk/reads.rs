@@ -199,7 +199,14 @@ impl Clerk {
         if !self.prefix.is_empty() || key.len() > KEY_BYTES_MAX as usize {
             return None;
         }
-        self.read_lent(reads, |loan| Some((loan.lent.map.applied_index().0, loan.lent.map.get(key))))
+        self.read_lent(reads, |loan| {
+            let map = &loan.lent.map;
+            let found = map
+                .get(key)
+                .ok()
+                .or_else(|| self.may_read_tables().then(|| map.blocking().get(key).ok())?)?;
+            Some((map.applied_index().0, found))
+        })
     }
 
     /// Boxed, so that the future of a get stays small.
@@ -221,9 +228,8 @@ impl Clerk {
         consume_budget().await;
         // The state of a read snapshot is fixed, so it needs no quorum.
         let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
-        let lent = self.read_lent(if is_fixed { Reads::Any } else { reads }, |loan| {
-            loan.lent.answer(&query, || loan.since.elapsed())
-        });
+        let lent =
+            self.read_lent(if is_fixed { Reads::Any } else { reads }, |loan| self.answer_lent(loan, &query));
         let mut answer = match lent {
             Some(answer) => answer,
             None => self.call(|machine, now, deadline| machine.read(now, deadline, query, reads)).await?,
@@ -239,13 +245,36 @@ impl Clerk {
         Ok(self.read_lent(self.reads, |loan| Some(loan.clone())))
     }
 
-    /// Reads from a [`lent_state`](Self::lent_state), as a server would from a read snapshot.
-    pub(super) fn read_state(&self, loan: &Loan, read: fn(Scan) -> SnapshotRead, mut scan: Scan) -> Answer {
+    /// Reads from a [`lent_state`](Self::lent_state), as a server would from a read snapshot. `None`: the node must.
+    pub(super) fn read_state(
+        &self,
+        loan: &Loan,
+        read: fn(Scan) -> SnapshotRead,
+        mut scan: Scan,
+    ) -> Option<Answer> {
         scan.put_behind(&self.prefix);
-        let map = &loan.lent.map;
-        let mut answer = Answer::Snapshot { index: map.applied_index(), response: map.read(&read(scan)) };
+        let (map, read) = (&loan.lent.map, read(scan));
+        let response = map
+            .read(&read)
+            .ok()
+            .or_else(|| self.may_read_tables().then(|| map.blocking().read(&read).ok())?)?;
+        let mut answer = Answer::Snapshot { index: map.applied_index(), response };
         self.strip_prefix(&mut answer);
-        answer
+        Some(answer)
+    }
+
+    /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
+    pub(super) fn answer_lent(&self, loan: &Loan, query: &Query) -> Option<Answer> {
+        let age = || loan.since.elapsed();
+        match loan.lent.answer(query, age) {
+            Err(_) if self.may_read_tables() => loan.lent.blocking(query).answer(query, age).ok()?,
+            answer => answer.ok()?,
+        }
+    }
+
+    /// Whether this thread may wait for the disk: in a blocking call without a deadline. Any other call uses the cache alone.
+    fn may_read_tables(&self) -> bool {
+        !self.has_deadline() && super::connection::inline::has_permission()
     }
 
     /// Applies `read` to the map that the in-process node has lent. `None`: there is none that is as fresh as `reads` requires.

@@ -74,15 +74,18 @@ impl Clerk {
     /// # Errors
     /// As [`snapshot`](Self::snapshot) and [`Snapshot::count`].
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        let Some(loan) = self.lent_state(&Scan { keys: keys.clone(), after: None, limit: 1 }).await? else {
-            return self.snapshot().await?.count(keys).await;
-        };
-        let part = |scan| async {
-            // The parts of a large range let the thread's other tasks run between them.
-            tokio::task::coop::consume_budget().await;
-            Ok(self.read_state(&loan, SnapshotRead::Count, scan))
-        };
-        count_in_parts(keys, part).await
+        if let Some(loan) = self.lent_state(&Scan { keys: keys.clone(), after: None, limit: 1 }).await? {
+            let part = |scan| async {
+                // The parts of a large range let the thread's other tasks run between them.
+                tokio::task::coop::consume_budget().await;
+                self.read_state(&loan, SnapshotRead::Count, scan).ok_or(Error::SnapshotExpired)
+            };
+            // A part that needs the disk is for the node, which then counts the whole range.
+            if let Ok(count) = count_in_parts(keys.clone(), part).await {
+                return Ok(count);
+            }
+        }
+        self.snapshot().await?.count(keys).await
     }
 }
 

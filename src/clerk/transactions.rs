@@ -159,7 +159,7 @@ impl Clerk {
         let query = Query::Select(select);
         check_key_length(query.longest_key())?;
         tokio::task::coop::consume_budget().await;
-        match self.read_lent(Reads::Newest, |loan| loan.lent.answer(&query, || loan.since.elapsed())) {
+        match self.read_lent(Reads::Newest, |loan| self.answer_lent(loan, &query)) {
             Some(answer) => Ok((selected(answer)?, true)),
             None if self.is_private() => Ok((selected(self.read(query, Reads::Newest).await?)?, true)),
             None => {

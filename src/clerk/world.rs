@@ -352,7 +352,7 @@ impl World {
                 self.applied[at.server] = self.map.clone();
             }
             let map = &self.applied[at.server];
-            let answer = Answer::Got { index: map.applied_index(), found: map.get(key) };
+            let answer = Answer::Got { index: map.applied_index(), found: map.get(key).unwrap() };
             return self.reply(at, Response { id, body: Ok(answer) });
         }
         let refusal = if self.leader != Some(at.server) {
@@ -432,7 +432,8 @@ impl World {
             self.map = restored(&self.map);
         }
         let at = Position::new(self.map.applied().index.0 + 1, 1);
-        let outcome = self.map.apply(at, Proposal { at: LogTime(self.now), request: request.clone() });
+        let outcome =
+            self.map.apply(at, Proposal { at: LogTime(self.now), request: request.clone() }).unwrap();
         self.note(&request, outcome);
         match outcome {
             Outcome::Refused { reason } if self.old_servers && reason != kv::SessionError::SessionExpired => {
@@ -447,8 +448,11 @@ impl World {
         let (number, log) = ((id.session, id.sequence), self.ended.len());
         match outcome {
             Outcome::Executed { .. } | Outcome::Transacted { result: Ok(Transacted::Done { .. }), .. } => {
-                let is_new =
-                    self.map.get(b"log").is_some_and(|found| found.version == self.map.applied_index().0);
+                let is_new = self
+                    .map
+                    .get(b"log")
+                    .unwrap()
+                    .is_some_and(|found| found.version == self.map.applied_index().0);
                 let token = is_new.then(|| tokens(&self.log()).last().expect("it was appended"));
                 self.fates.executed.extend(token.map(|token| (number, (token, log))));
             }
@@ -477,7 +481,7 @@ impl World {
     }
 
     fn log(&self) -> Bytes {
-        self.map.get(b"log").map(|found| found.value).unwrap_or_default()
+        self.map.get(b"log").unwrap().map(|found| found.value).unwrap_or_default()
     }
 
     // ---- What callers and the world do ----
@@ -609,7 +613,10 @@ fn tokens(log: &[u8]) -> impl Iterator<Item = u64> {
 /// The map as a snapshot keeps it.
 fn restored(map: &StateMachine) -> StateMachine {
     let mut restore = Restore::new();
-    map.image().chunks().for_each(|chunk| restore.feed(&chunk).expect("it was just written"));
+    map.image()
+        .chunks()
+        .map(Result::unwrap)
+        .for_each(|chunk| restore.feed(&chunk).expect("it was just written"));
     restore.finish().expect("it is whole")
 }
 

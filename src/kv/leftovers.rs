@@ -74,13 +74,14 @@ mod tests {
     #[test]
     fn a_key_is_leased_while_a_lease_has_last_set_its_ttl() {
         let (mut map, owner, ttl) = (StateMachine::new(Limits::default()), Owner::default(), Duration::MAX);
-        map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } });
+        map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })
+            .unwrap();
         let mut check = |mut transaction: Transaction, is_leased: bool| {
             transaction.put_behind(b"prefix/");
             let index = map.applied_index().0 + 1;
             let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
             let request = Request::Transact { owner, transact: Transact { id, transaction } };
-            map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request });
+            map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap();
             assert_eq!(map.leased().count(), usize::from(is_leased), "entry {index}");
         };
         let new = Transaction::new;

@@ -2,12 +2,14 @@
 
 use std::fmt;
 
+use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Index, Position};
 
 use super::cached_reply::Kept;
 use super::command::{
     Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
 };
+use super::layers::ReadResult;
 use super::limits::Limits;
 use super::operation::{Operation, WriteRef};
 use super::query::history::{Effect, Observer};
@@ -33,14 +35,15 @@ use crate::codec::CodecError;
 /// let mut map = StateMachine::new(Limits::default());
 /// let owner = Owner([7; 16]);
 /// map.skip(Position::new(1, 1)); // the bootstrap entry
-/// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } });
+/// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })?;
 /// let command = Command::Put { key: Bytes::from("colour"), value: Bytes::from("green") };
 /// let write = Write { id: RequestId { session: SessionId(2), sequence: 1, acked_below: 1 }, command };
 /// let put = Request::Write { owner, write };
-/// map.apply(Position::new(3, 1), Proposal { at: LogTime(5), request: put.clone() });
-/// let again = map.apply(Position::new(4, 1), Proposal { at: LogTime(9), request: put });
+/// map.apply(Position::new(3, 1), Proposal { at: LogTime(5), request: put.clone() })?;
+/// let again = map.apply(Position::new(4, 1), Proposal { at: LogTime(9), request: put })?;
 /// assert!(matches!(again, Outcome::Duplicate { .. }));
-/// assert_eq!(map.get(b"colour").map(|found| found.version), Some(3));
+/// assert_eq!(map.get(b"colour")?.map(|found| found.version), Some(3));
+/// # Ok::<(), raftmap_storage::table::TableError>(())
 /// ```
 #[derive(Clone)]
 pub struct StateMachine {
@@ -51,6 +54,17 @@ pub struct StateMachine {
     pub(super) applied: Position,
     pub(super) pairs: Pairs,
     pub(super) sessions: Sessions,
+}
+
+/// Why an encoded proposal was not applied.
+#[derive(Debug, thiserror::Error)]
+pub enum ApplyError {
+    /// As [`Proposal::decode`]. Nothing has changed.
+    #[error(transparent)]
+    Malformed(#[from] CodecError),
+    /// As [`StateMachine::apply`].
+    #[error(transparent)]
+    Table(#[from] TableError),
 }
 
 impl StateMachine {
@@ -68,10 +82,13 @@ impl StateMachine {
 
     /// Applies the committed entry at `position`. No proposal makes it panic.
     ///
+    /// # Errors
+    /// A table cannot be read. The map is then in no defined state, so one with tables is changed only as a clone.
+    ///
     /// # Panics
     /// If `position` does not directly follow [`StateMachine::applied`]: skipping or repeating an entry would make this replica
     /// diverge.
-    pub fn apply(&mut self, position: Position, proposal: Proposal) -> Outcome {
+    pub fn apply(&mut self, position: Position, proposal: Proposal) -> ReadResult<Outcome> {
         self.apply_decoded(position, proposal, &mut |_: &[u8], _: Effect<'_>| {})
     }
 
@@ -80,15 +97,15 @@ impl StateMachine {
         position: Position,
         proposal: Proposal,
         observer: &mut impl Observer,
-    ) -> Outcome {
-        self.begin(position, proposal.at, ended_by(&proposal.request), observer);
+    ) -> ReadResult<Outcome> {
+        self.begin(position, proposal.at, ended_by(&proposal.request), observer)?;
         match proposal.request {
-            Request::Open { owner } => self.open(owner),
-            Request::Close { owner, session } => self.close(owner, session),
+            Request::Open { owner } => Ok(self.open(owner)),
+            Request::Close { owner, session } => Ok(self.close(owner, session)),
             Request::Write { owner, write } => {
                 self.execute(owner, write.id, (&write.command).into(), observer)
             }
-            Request::Tick => Outcome::Ticked,
+            Request::Tick => Ok(Outcome::Ticked),
             Request::Transact { owner, transact: Transact { id, transaction } } => {
                 self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
                     pairs.transact(&transaction, version, now, limits, observer)
@@ -101,7 +118,7 @@ impl StateMachine {
     /// `observer` is called for each key that changes.
     ///
     /// # Errors
-    /// As [`Proposal::decode`], and then nothing has changed.
+    /// See [`ApplyError`].
     ///
     /// # Panics
     /// As [`StateMachine::apply`].
@@ -110,14 +127,17 @@ impl StateMachine {
         position: Position,
         bytes: &[u8],
         mut observer: impl FnMut(&[u8], Effect<'_>),
-    ) -> Result<Outcome, CodecError> {
+    ) -> Result<Outcome, ApplyError> {
         Ok(match WriteRef::read_proposal(bytes, &self.limits) {
-            Some((at, write)) => self.apply_write(position, at, write, &mut observer),
-            None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer),
+            Some((at, write)) => self.apply_write(position, at, write, &mut observer)?,
+            None => self.apply_decoded(position, Proposal::decode(bytes, &self.limits)?, &mut observer)?,
         })
     }
 
     /// As [`StateMachine::apply_bytes`], for the write at `place` of a span, from 0.
+    ///
+    /// # Errors
+    /// As [`StateMachine::apply`].
     ///
     /// # Panics
     /// As [`StateMachine::apply`], and if the span has no such write.
@@ -127,7 +147,7 @@ impl StateMachine {
         span: &Span<'_>,
         place: usize,
         mut observer: impl FnMut(&[u8], Effect<'_>),
-    ) -> Outcome {
+    ) -> ReadResult<Outcome> {
         if place.is_multiple_of(PREFETCH_KEYS) {
             self.prefetch_keys(span.writes[place..].iter().flat_map(|write| write.operation.keys()));
         }
@@ -140,20 +160,19 @@ impl StateMachine {
         at: LogTime,
         WriteRef { owner, id, operation }: WriteRef<'_>,
         observer: &mut impl Observer,
-    ) -> Outcome {
+    ) -> ReadResult<Outcome> {
         match operation {
             Operation::Command(change) => {
-                self.begin(position, at, EXPIRED_PER_ENTRY, observer);
+                self.begin(position, at, EXPIRED_PER_ENTRY, observer)?;
                 self.execute(owner, id, change, observer)
             }
             Operation::Transaction(transaction) => {
-                self.begin(position, at, EXPIRED_PER_ENTRY + transaction.step_count, observer);
-                self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
-                    let plain = pairs.transact_in_place(transaction, version, now, limits, observer);
-                    plain.map_or_else(
-                        || pairs.transact(&transaction.into(), version, now, limits, observer),
-                        Ok,
-                    )
+                self.begin(position, at, EXPIRED_PER_ENTRY + transaction.step_count, observer)?;
+                self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| match pairs
+                    .transact_in_place(transaction, version, now, limits, observer)?
+                {
+                    Some(transacted) => Ok(Ok(transacted)),
+                    None => pairs.transact(&transaction.into(), version, now, limits, observer),
                 })
             }
         }
@@ -165,11 +184,26 @@ impl StateMachine {
         self.pairs.tree.prefetch(keys);
     }
 
-    fn begin(&mut self, position: Position, at: LogTime, ended_most: usize, observer: &mut impl Observer) {
+    /// The keys that an encoded proposal may change: those of a write, or those that expire by its log time.
+    pub(crate) fn keys_changed_by(&self, bytes: &[u8]) -> Vec<Vec<u8>> {
+        if let Some((_, write)) = WriteRef::read_proposal(bytes, &self.limits) {
+            return write.operation.keys().map(<[u8]>::to_vec).collect();
+        }
+        let Ok(Proposal { at, request }) = Proposal::decode(bytes, &self.limits) else { return Vec::new() };
+        self.pairs.ttls.ended(at).take(ended_by(&request)).map(|key| key.to_vec()).collect()
+    }
+
+    fn begin(
+        &mut self,
+        position: Position,
+        at: LogTime,
+        ended_most: usize,
+        observer: &mut impl Observer,
+    ) -> ReadResult<()> {
         self.move_to(position);
         self.log_time = self.log_time.max(at);
         self.sessions.expire(self.log_time, &self.limits);
-        self.pairs.remove_expired(self.log_time, ended_most, observer);
+        self.pairs.remove_expired(self.log_time, ended_most, observer)
     }
 
     /// Skips a committed entry that carries no proposal, such as a leader's no-op or the bootstrap entry.
@@ -186,14 +220,19 @@ impl StateMachine {
     /// If `position` is not after [`StateMachine::applied`].
     pub fn pass_to(&mut self, position: Position) {
         assert!(position.index > self.applied.index, "back from {} to {position}", self.applied);
-        self.applied = position;
+        self.set_applied(position);
     }
 
     fn move_to(&mut self, position: Position) {
         let applied = self.applied;
         assert!(position.index == applied.index.next(), "entry {position} does not follow {applied}");
         assert!(position.term >= applied.term, "entry {position} is older than {applied}");
+        self.set_applied(position);
+    }
+
+    fn set_applied(&mut self, position: Position) {
         self.applied = position;
+        self.pairs.layers.iter_mut().for_each(|layers| layers.index = position.index.0);
     }
 
     fn open(&mut self, owner: Owner) -> Outcome {
@@ -217,14 +256,14 @@ impl StateMachine {
         id: RequestId,
         change: Change<'_>,
         observer: &mut impl Observer,
-    ) -> Outcome {
+    ) -> ReadResult<Outcome> {
         let version = self.applied.index.0;
         let run = |pairs: &mut Pairs, limits: &Limits| pairs.execute(change, version, limits, observer);
-        match self.once(owner, id, change.fingerprint(), |kept| kept.reply(), run) {
+        Ok(match self.once(owner, id, change.fingerprint(), |kept| kept.reply(), run)? {
             Ok((at, reply)) if at == self.applied.index => Outcome::Executed { at, reply },
             Ok((at, reply)) => Outcome::Duplicate { at, reply },
             Err(reason) => Outcome::Refused { reason },
-        }
+        })
     }
 
     /// `run` gets the pairs, the entry's index, log time and the limits.
@@ -233,15 +272,15 @@ impl StateMachine {
         owner: Owner,
         id: RequestId,
         fingerprint: Fingerprint,
-        run: impl FnOnce(&mut Pairs, u64, LogTime, &Limits) -> Result<Transacted, Aborted>,
-    ) -> Outcome {
+        run: impl FnOnce(&mut Pairs, u64, LogTime, &Limits) -> ReadResult<Result<Transacted, Aborted>>,
+    ) -> ReadResult<Outcome> {
         self.version = VERSION;
         let (version, now) = (self.applied.index.0, self.log_time);
         let run = |pairs: &mut Pairs, limits: &Limits| run(pairs, version, now, limits);
-        match self.once(owner, id, fingerprint, |kept| kept.transacted(), run) {
+        Ok(match self.once(owner, id, fingerprint, |kept| kept.transacted(), run)? {
             Ok((at, result)) => Outcome::Transacted { at, result },
             Err(reason) => Outcome::Refused { reason },
-        }
+        })
     }
 
     /// Runs a request unless its session has its result already. Returns the index of the entry that executed it, and the result.
@@ -251,22 +290,22 @@ impl StateMachine {
         id: RequestId,
         fingerprint: Fingerprint,
         recall: impl FnOnce(Kept) -> Option<R>,
-        run: impl FnOnce(&mut Pairs, &Limits) -> R,
-    ) -> Result<(Index, R), SessionError> {
-        let (found, vacancy) = self.sessions.begin(owner, id, self.log_time, &self.limits)?;
-        match found {
-            Some(executed) if executed.is_another(fingerprint) => Err(SessionError::NumberTaken),
-            Some(Executed { at, reply, .. }) => {
+        run: impl FnOnce(&mut Pairs, &Limits) -> ReadResult<R>,
+    ) -> ReadResult<Result<(Index, R), SessionError>> {
+        Ok(match self.sessions.begin(owner, id, self.log_time, &self.limits) {
+            Err(reason) => Err(reason),
+            Ok((Some(executed), _)) if executed.is_another(fingerprint) => Err(SessionError::NumberTaken),
+            Ok((Some(Executed { at, reply, .. }), _)) => {
                 sometimes!("a write came twice and was answered from its session");
-                Ok((at, recall(reply).ok_or(SessionError::NumberTaken)?))
+                recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
             }
-            None => {
-                let (at, result) = (self.applied.index, run(&mut self.pairs, &self.limits));
+            Ok((None, vacancy)) => {
+                let (at, result) = (self.applied.index, run(&mut self.pairs, &self.limits)?);
                 let (reply, fingerprint) = (result.into(), Some(fingerprint));
                 vacancy.record(Executed { sequence: id.sequence, at, reply, fingerprint });
                 Ok((at, result))
             }
-        }
+        })
     }
 
     /// The last entry applied; [`Position::ZERO`] before the first.
@@ -290,7 +329,10 @@ impl StateMachine {
     }
 
     /// The value under `key` and its version. A long value shares its bytes with the map.
-    pub fn get(&self, key: &[u8]) -> Option<Versioned> {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn get(&self, key: &[u8]) -> ReadResult<Option<Versioned>> {
         self.pairs.get(key)
     }
 
@@ -301,7 +343,10 @@ impl StateMachine {
     }
 
     /// The next page of `scan`.
-    pub fn scan(&self, scan: &Scan) -> Page {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn scan(&self, scan: &Scan) -> ReadResult<Page> {
         self.pairs.scan(scan)
     }
 
@@ -363,7 +408,10 @@ impl StateMachine {
 
     /// BLAKE3 of the whole state: equal on all replicas that have applied the same entries. Reads everything; a large
     /// map is better digested from an [`Image`] in another thread.
-    pub fn digest(&self) -> [u8; 32] {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn digest(&self) -> ReadResult<[u8; 32]> {
         self.image().digest()
     }
 }

@@ -1,8 +1,8 @@
 //! The replicated map and its sessions: a pure function of the log.
 //!
 //! Committed entries are applied in index order, and replicas that have applied the same entries hold the same state and
-//! [digest](StateMachine::digest). This module uses no clock (entries carry log time), threads, files or random numbers, and
-//! always iterates in key order.
+//! [digest](StateMachine::digest). This module uses no clock (entries carry log time), threads or random numbers, and
+//! always iterates in key order. It opens no file: a map that is larger than memory is given its tables (`layers`).
 
 #![deny(clippy::disallowed_methods)]
 
@@ -10,6 +10,7 @@ mod batch;
 mod cached_reply;
 mod command;
 mod encoded;
+mod layers;
 mod leftovers;
 mod limits;
 mod machine;
@@ -34,9 +35,10 @@ pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
     SessionId, Write,
 };
+pub use self::layers::{Frozen, ReadResult};
 pub use self::leftovers::Leased;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
-pub use self::machine::StateMachine;
+pub use self::machine::{ApplyError, StateMachine};
 pub(crate) use self::operation::{Operation, WriteRef};
 pub use self::prefix::Prefixed;
 pub use self::query::history::{Effect, History, Observer};

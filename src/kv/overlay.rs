@@ -1,11 +1,14 @@
 //! Executes a transaction. Steps run against an overlay on the map, so each sees the effects of earlier ones; the overlay is
 //! written to the map once all have succeeded.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use raftmap_storage::table::TableError;
 
 use super::command::LogTime;
+use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::Observer;
 use super::query::scan::Keys;
@@ -31,34 +34,53 @@ struct Overlay<'a> {
     number: i64,
 }
 
+/// Why a step has ended its transaction.
+enum Stopped {
+    Aborted(AbortReason),
+    Unread(TableError),
+}
+
+impl From<AbortReason> for Stopped {
+    fn from(reason: AbortReason) -> Self {
+        Self::Aborted(reason)
+    }
+}
+
+impl From<TableError> for Stopped {
+    fn from(error: TableError) -> Self {
+        Self::Unread(error)
+    }
+}
+
 impl Pairs {
     /// The first condition that is not met, and what was found instead.
-    pub(super) fn first_unmet(&self, conditions: &[Condition]) -> Option<(usize, u64)> {
-        conditions.iter().enumerate().find_map(|(place, condition)| Some((place, self.unmet(condition)?)))
-    }
-
-    pub(super) fn unmet(&self, condition: &Condition) -> Option<u64> {
-        let current = |key: &[u8]| self.find(key).map_or(0, |found| found.version);
-        match condition {
-            Condition::At { key, version } => Some(current(key)).filter(|current| current != version),
-            Condition::Present { key } => Some(current(key)).filter(|current| *current == 0),
-            Condition::Holds { key, value } => {
-                let found = self.find(key);
-                let differs = found.is_none_or(|found| found.value != value);
-                differs.then(|| found.map_or(0, |found| found.version))
-            }
-            Condition::Count { keys, pairs, since } => {
-                let mut count = 0;
-                // One pair over the bound is enough to show that there are too many.
-                for pair in self.within(keys).take(pairs.end().saturating_add(1) as usize) {
-                    if pair.version > *since {
-                        return Some(pair.version);
-                    }
-                    count += 1;
-                }
-                (!pairs.contains(&count)).then_some(count.into())
+    pub(super) fn first_unmet(&self, conditions: &[Condition]) -> ReadResult<Option<(usize, u64)>> {
+        for (place, condition) in conditions.iter().enumerate() {
+            if let Some(current) = self.unmet(condition)? {
+                return Ok(Some((place, current)));
             }
         }
+        Ok(None)
+    }
+
+    pub(super) fn unmet(&self, condition: &Condition) -> ReadResult<Option<u64>> {
+        Ok(match condition {
+            Condition::At { key, version } => Some(self.version(key)?).filter(|current| current != version),
+            Condition::Present { key } => Some(self.version(key)?).filter(|current| *current == 0),
+            Condition::Holds { key, value } => match self.find(key)? {
+                Some(found) if found.value_length() == value.len() && *found.value()? == **value => None,
+                found => Some(found.map_or(0, |found| found.version())),
+            },
+            Condition::Count { keys, pairs, since } => {
+                let (mut count, mut too_new) = (0, None);
+                self.each_key(keys, None, |_, version| {
+                    (count, too_new) = (count + 1, Some(version).filter(|version| version > since));
+                    // One pair over the bound is enough to show that there are too many.
+                    too_new.is_none() && count <= *pairs.end()
+                })?;
+                too_new.or((!pairs.contains(&count)).then_some(count.into()))
+            }
+        })
     }
 
     /// Executes a transaction atomically for the entry at index `version`.
@@ -69,22 +91,26 @@ impl Pairs {
         now: LogTime,
         limits: &Limits,
         observer: &mut impl Observer,
-    ) -> Result<Transacted, Aborted> {
+    ) -> ReadResult<Result<Transacted, Aborted>> {
         if transaction.check_parts(limits).is_err() {
-            return Err(Aborted { step: 0, why: AbortReason::Outside });
+            return Ok(Err(Aborted { step: 0, why: AbortReason::Outside }));
         }
-        if let Some((condition, current)) = self.first_unmet(&transaction.conditions) {
-            return Ok(Transacted::Unmet { condition, current });
+        if let Some((condition, current)) = self.first_unmet(&transaction.conditions)? {
+            return Ok(Ok(Transacted::Unmet { condition, current }));
         }
         let mut overlay = Overlay::new(self, version, now, limits);
         for (place, step) in transaction.steps.iter().enumerate() {
-            overlay.play(place, step).map_err(|why| Aborted { step: place, why })?;
+            match overlay.play(place, step) {
+                Ok(()) => {}
+                Err(Stopped::Aborted(why)) => return Ok(Err(Aborted { step: place, why })),
+                Err(Stopped::Unread(error)) => return Err(error),
+            }
         }
         let Overlay { changed, ends, number, .. } = overlay;
         for (key, value) in changed {
             match value {
-                Some(value) => self.store(&key, &value, version, observer),
-                None => _ = self.remove(&key, observer),
+                Some(value) => self.store(&key, &value, version, observer)?,
+                None => _ = self.remove(&key, observer)?,
             }
         }
         for (key, end) in ends {
@@ -93,7 +119,7 @@ impl Pairs {
                 self.ttls.lease(&key);
             }
         }
-        Ok(Transacted::Done { version, number })
+        Ok(Ok(Transacted::Done { version, number }))
     }
 }
 
@@ -103,14 +129,14 @@ impl<'a> Overlay<'a> {
         Self { pairs, limits, version, now, changed, ends, stored: 0, cleared: 0, number: 0 }
     }
 
-    fn play(&mut self, place: usize, step: &Step) -> Result<(), AbortReason> {
+    fn play(&mut self, place: usize, step: &Step) -> Result<(), Stopped> {
         match step {
             Step::Put { key, value, life_ms } => {
                 self.let_live(key, *life_ms);
                 self.store(key.clone(), value.clone())
             }
             Step::Append { key, value } => {
-                let whole = [self.value(key).unwrap_or_default(), &value[..]].concat();
+                let whole = [&self.value(key)?.unwrap_or_default(), &value[..]].concat();
                 self.store(key.clone(), whole.into())
             }
             Step::Replace { key, value } => self.store(key.clone(), value.clone()),
@@ -119,10 +145,11 @@ impl<'a> Overlay<'a> {
                 Ok(())
             }
             Step::Add { key, by, life_ms } => {
-                if self.value(key).is_none() {
+                let found = self.value(key)?;
+                if found.is_none() {
                     self.let_live(key, *life_ms);
                 }
-                self.number = sum(self.value(key), *by)?;
+                self.number = sum(found.as_deref(), *by)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
             Step::Insert { prefix, value, life_ms } => {
@@ -131,7 +158,7 @@ impl<'a> Overlay<'a> {
                 self.store(key, value.clone())
             }
             Step::Touch { key, life_ms } => {
-                let is_there = self.value(key).is_some();
+                let is_there = self.has(key)?;
                 if is_there {
                     self.let_live(key, *life_ms);
                 }
@@ -153,37 +180,47 @@ impl<'a> Overlay<'a> {
     }
 
     /// The key's value, including pending changes.
-    fn value(&self, key: &[u8]) -> Option<&[u8]> {
+    fn value(&self, key: &[u8]) -> ReadResult<Option<Cow<'a, [u8]>>> {
         match self.changed.get(key) {
-            Some(changed) => changed.as_deref(),
-            None => self.pairs.find(key).map(|found| found.value),
+            Some(changed) => Ok(changed.as_ref().map(|value| value.to_vec().into())),
+            None => self.pairs.value(key),
         }
     }
 
+    fn has(&self, key: &[u8]) -> ReadResult<bool> {
+        self.changed
+            .get(key)
+            .map_or_else(|| Ok(self.pairs.find(key)?.is_some()), |changed| Ok(changed.is_some()))
+    }
+
     /// The total is limited too: repeated appends to one value could copy far more bytes than the transaction holds.
-    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), AbortReason> {
+    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), Stopped> {
         let length = value.len() as u64;
         self.stored += length;
         if self.limits.check_value(length).is_err() || self.stored > self.limits.stored_bytes() {
-            return Err(AbortReason::TooLong);
+            return Err(AbortReason::TooLong.into());
         }
         self.changed.insert(key, Some(value));
         Ok(())
     }
 
-    fn clear(&mut self, keys: &Keys) -> Result<(), AbortReason> {
+    fn clear(&mut self, keys: &Keys) -> Result<(), Stopped> {
         let room = (COUNTED_MAX as usize).saturating_sub(self.cleared);
-        let stored = self.pairs.within(keys).map(|pair| Bytes::copy_from_slice(pair.key));
+        let mut there = Vec::new();
+        self.pairs.each_key(keys, None, |key, _| {
+            there.push(Bytes::copy_from_slice(key));
+            there.len() <= room
+        })?;
         let new = self.changed.range(Bytes::copy_from_slice(keys.first())..);
         let new = new.map(|(key, _)| key.clone()).take_while(|key| keys.holds(key));
-        let there: Vec<Bytes> = stored.take(room + 1).chain(new.take(room + 1)).collect();
+        there.extend(new.take(room + 1));
         if there.len() > room {
-            return Err(AbortReason::TooMany);
+            return Err(AbortReason::TooMany.into());
         }
         self.cleared += there.len();
         let mut removed = 0;
         for key in there {
-            removed += i64::from(self.value(&key).is_some());
+            removed += i64::from(self.has(&key)?);
             self.remove(key);
         }
         self.number = removed;

@@ -9,6 +9,7 @@ use smallvec::SmallVec;
 
 use super::command::LogTime;
 use super::encoded::{StepRef, StepVerb, TransactionRef};
+use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::{Effect, Observer};
 use super::store::pairs::Pairs;
@@ -16,6 +17,8 @@ use super::transaction::{Transacted, pushed_key, sum};
 
 /// From this many puts on, whole pages may go into the tree.
 const BULK_MIN: usize = 3;
+
+type Plan<'a> = SmallVec<[Planned<'a>; 2]>;
 
 /// What one step does to its key.
 struct Planned<'a> {
@@ -40,14 +43,14 @@ impl Pairs {
         now: LogTime,
         limits: &Limits,
         observer: &mut impl Observer,
-    ) -> Option<Transacted> {
+    ) -> ReadResult<Option<Transacted>> {
         if !transaction.is_within(limits) {
-            return None;
+            return Ok(None);
         }
         let mut is_of_lease = false;
         for (place, condition) in transaction.conditions().enumerate() {
-            if let Some(current) = self.unmet(&condition) {
-                return Some(Transacted::Unmet { condition: place, current });
+            if let Some(current) = self.unmet(&condition)? {
+                return Ok(Some(Transacted::Unmet { condition: place, current }));
             }
             is_of_lease = condition.marks_lease();
         }
@@ -55,12 +58,12 @@ impl Pairs {
         if transaction.step_count >= BULK_MIN && transaction.steps().all(is_put) {
             return self.put_all(transaction, version, limits, observer);
         }
-        let (plan, number) = self.plan(transaction, version, limits)?;
+        let Some((plan, number)) = self.plan(transaction, version, limits)? else { return Ok(None) };
         for Planned { key, value, life_ms } in &plan {
             match value {
                 Value::Kept => {}
-                Value::Stored(value) => self.store(key, value, version, observer),
-                Value::Removed => _ = self.remove(key, observer),
+                Value::Stored(value) => self.store(key, value, version, observer)?,
+                Value::Removed => _ = self.remove(key, observer)?,
             }
             let Some(life_ms) = life_ms else { continue };
             self.let_live(key, life_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
@@ -68,7 +71,7 @@ impl Pairs {
                 self.ttls.lease(key);
             }
         }
-        Some(Transacted::Done { version, number })
+        Ok(Some(Transacted::Done { version, number }))
     }
 
     /// The effects of the steps in key order, and the transaction's number.
@@ -77,29 +80,32 @@ impl Pairs {
         transaction: TransactionRef<'a>,
         version: u64,
         limits: &Limits,
-    ) -> Option<(SmallVec<[Planned<'a>; 2]>, i64)> {
-        let (mut plan, mut number, mut stored) = (SmallVec::<[Planned<'a>; 2]>::new(), 0, 0);
+    ) -> ReadResult<Option<(Plan<'a>, i64)>> {
+        let (mut plan, mut number, mut stored) = (Plan::new(), 0, 0);
         for (place, StepRef { verb, key, value, life_ms }) in transaction.steps().enumerate() {
             let (value, life_ms) = match verb {
                 StepVerb::Put | StepVerb::Insert => (Value::Stored(value.into()), Some(life_ms)),
                 StepVerb::Replace => (Value::Stored(value.into()), None),
                 StepVerb::Delete => (Value::Removed, None),
                 StepVerb::Add { by } => {
-                    let found = self.find(key).map(|found| found.value);
-                    number = sum(found, by).ok()?;
+                    let found = self.value(key)?;
+                    let Ok(sum) = sum(found.as_deref(), by) else { return Ok(None) };
+                    number = sum;
                     (
                         Value::Stored(number.to_string().into_bytes().into()),
                         found.is_none().then_some(life_ms),
                     )
                 }
                 StepVerb::Touch => {
-                    number = self.find(key).is_some().into();
+                    number = self.find(key)?.is_some().into();
                     (Value::Kept, (number == 1).then_some(life_ms))
                 }
-                StepVerb::Append | StepVerb::Clear(_) => return None,
+                StepVerb::Append | StepVerb::Clear(_) => return Ok(None),
             };
             if let Value::Stored(value) = &value {
-                limits.check_value(value.len() as u64).ok()?;
+                if limits.check_value(value.len() as u64).is_err() {
+                    return Ok(None);
+                }
                 stored += value.len() as u64;
             }
             let key = match verb == StepVerb::Insert {
@@ -110,7 +116,7 @@ impl Pairs {
         }
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
-        (are_distinct && stored <= limits.stored_bytes()).then_some((plan, number))
+        Ok((are_distinct && stored <= limits.stored_bytes()).then_some((plan, number)))
     }
 
     /// Runs steps that are all puts without a TTL.
@@ -120,11 +126,11 @@ impl Pairs {
         version: u64,
         limits: &Limits,
         observer: &mut impl Observer,
-    ) -> Option<Transacted> {
+    ) -> ReadResult<Option<Transacted>> {
         let mut pairs = Vec::with_capacity(transaction.step_count);
         pairs.extend(transaction.steps().map(|step| (step.key, step.value)));
         if pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>() > limits.stored_bytes() {
-            return None;
+            return Ok(None);
         }
         if !pairs.is_sorted_by(|one, next| one.0 < next.0) {
             // The sort is stable, so the last value of each key comes first, and stays.
@@ -132,8 +138,8 @@ impl Pairs {
             pairs.sort_by_key(|(key, _)| *key);
             pairs.dedup_by_key(|(key, _)| *key);
         }
-        self.put_ascending(&pairs, version);
+        self.put_ascending(&pairs, version)?;
         pairs.iter().for_each(|(key, value)| observer(key, Effect::Stored(value)));
-        Some(Transacted::Done { version, number: 0 })
+        Ok(Some(Transacted::Done { version, number: 0 }))
     }
 }

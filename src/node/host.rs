@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::Table;
 use raftmap_storage::types::{Batch, Entry, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, Reclaim, Reclaimed, SealedSegment};
 
@@ -13,6 +14,7 @@ use super::membership::{Admission, LeaderAnswer, PeerEvent, Question, Responder}
 use super::monitor::ClusterView;
 use super::replica::Anchor;
 use super::stop::StopReason;
+use super::tables::jobs::{TableEvent, TableJob};
 use crate::clerk::machine::Lent;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
@@ -94,6 +96,8 @@ pub enum Input {
     },
     /// A transfer found the file of our own snapshot damaged or missing.
     SnapshotSpoiled(SnapshotId),
+    /// A job on the tables has ended.
+    Tables(TableEvent),
     /// `true`: the disk has no room for more log. `false`: it has room again.
     NoSpace(bool),
     /// A component outside the replica has failed permanently: the node must stop.
@@ -155,7 +159,7 @@ pub struct Arrived {
 /// Slow work that runs outside the replica's task.
 #[derive(Debug)]
 pub enum Job {
-    /// Write a snapshot file and report [`Input::SnapshotWritten`].
+    /// Write a snapshot file and report [`Input::SnapshotWritten`]. An image with a frozen tree first gets its table.
     WriteSnapshot {
         /// The map to write.
         image: Image,
@@ -170,9 +174,13 @@ pub enum Job {
         term: Term,
         /// The file.
         snapshot: SnapshotId,
+        /// The tables that it may need.
+        tables: Vec<Table>,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },
+    /// Work on the tables of a large map.
+    Tables(TableJob),
     /// Drop a map, which is slow for a large one.
     Discard {
         /// The map that was replaced.

@@ -25,6 +25,7 @@ mod shutdown;
 pub mod snapshot;
 pub mod start;
 pub mod stop;
+pub mod tables;
 #[cfg(test)]
 mod tests;
 

@@ -3,6 +3,8 @@
 //! requires. The node's task drives it over real disks and networks, the simulator over simulated ones.
 
 mod apply;
+mod batch;
+mod cold_reads;
 mod compaction;
 mod earlier_runs;
 mod expiry;
@@ -13,6 +15,7 @@ mod leaving;
 mod lending;
 mod log_growth;
 mod members;
+mod merges;
 mod no_lead;
 mod parked;
 pub mod pending;
@@ -27,6 +30,8 @@ mod snapshots;
 mod spans;
 mod stages;
 mod status;
+mod table_space;
+mod tables;
 mod turns;
 mod watches;
 mod writes;
@@ -39,6 +44,9 @@ use std::time::Duration;
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, SnapshotId, Term};
 use raftmap_storage::{Counters, SealedSegment};
 
+use self::apply::Backlog;
+pub use self::batch::{AppliedBatch, ApplyBatch, BatchError};
+use self::cold_reads::ColdReads;
 use self::compaction::Compaction;
 use self::earlier_runs::Cleanup;
 use self::expiry::Expiry;
@@ -58,6 +66,7 @@ use self::snapshots::SnapshotState;
 use self::spans::OpenSpan;
 use self::stages::Stages;
 use self::status::Counts;
+use self::tables::Tables;
 use self::turns::Turns;
 use self::watches::Watches;
 pub use super::host::{Arrived, Asker, ClientId, Compact, Durable, Host, Input, Job, Timed};
@@ -65,6 +74,7 @@ use super::log::evicted::{Evicted, Unreadable};
 use super::log::sync_times::SyncTimes;
 use super::membership::{Membership, PeerEvent};
 use super::stop::{StopReason, chain};
+use super::tables::sizes::TableSizes;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::raft::entry;
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
@@ -94,6 +104,8 @@ pub struct ReplicaConfig {
     pub history_bytes: usize,
     /// The bounds of the read snapshots that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
+    /// The bounds of a map that outgrows memory.
+    pub tables: TableSizes,
     /// Whether this node transfers leadership as soon as it can.
     pub no_lead: bool,
 }
@@ -102,6 +114,9 @@ pub struct ReplicaConfig {
 pub struct Replica {
     raft: Raft,
     map: StateMachine,
+    backlog: Backlog,
+    tables: Tables,
+    cold_reads: ColdReads,
     membership: Membership,
     evicted: Evicted,
     config: ReplicaConfig,
@@ -195,6 +210,9 @@ impl Replica {
         let watches = Watches::new(config.history_bytes, map.applied().index.0);
         let mut replica = Self {
             raft,
+            backlog: Backlog::default(),
+            tables: Tables::new(config.tables, &map),
+            cold_reads: ColdReads::default(),
             map,
             membership,
             watches,
@@ -273,6 +291,7 @@ impl Replica {
             Input::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived, host),
             Input::SnapshotSent { peer, result } => self.raft.snapshot_sent(peer, result),
             Input::SnapshotSpoiled(snapshot) => self.snapshot.spoil(snapshot),
+            Input::Tables(event) => self.on_table_event(now, event, host),
             Input::NoSpace(no_space) => {
                 self.raft.set_no_space(no_space);
                 self.make_room();
@@ -291,6 +310,7 @@ impl Replica {
                     host.reply(client, Response { id, body: Err(Refusal::Stopping) });
                 }
                 self.refuse_turns(&Refusal::Stopping, host);
+                self.cold_reads.refuse_all(&Refusal::Stopping, host);
                 self.waiting.fail_all(&Refusal::Lost, &Refusal::Stopping, host);
                 self.watches.refuse_all(self.map.applied().index.0, &Refusal::Stopping, host);
                 self.member_requests.refuse_all(&Refusal::Stopping, host);
@@ -325,16 +345,23 @@ impl Replica {
             if self.raft.has_committed() {
                 // Under load there may always be more to apply, so snapshots and reads cannot wait until that ends.
                 self.maybe_snapshot(host);
+                self.tend_tables(host);
                 self.answer_reads(now, host);
                 return Ok(Advanced::Partly);
             }
         }
+        let has_applied = self.apply_backlog(now, host)?;
         let has_cleaned = self.clean_up(now, host);
         self.discard_late(host);
         self.maybe_snapshot(host);
+        self.tend_tables(host);
         self.answer_reads(now, host);
-        let has_more = has_cleaned
+        let has_more = has_applied
+            || self.raft.has_committed()
+            || has_cleaned
+            || self.has_merged_for_compaction()
             || self.waiting.has_readable()
+            || self.waiting.has_cold() && self.has_idle_reader()
             || self.watches.has_woken()
             || self.has_compaction_to_record();
         Ok(if has_more { Advanced::Partly } else { Advanced::Wholly })
@@ -371,6 +398,7 @@ impl Replica {
             .for_each(|outbound| host.send(outbound));
         if let Some((number, batch)) = ready.batch {
             let last = batch.entries.last().map(|entry| entry.position.index);
+            self.tables.submitted(number, &batch);
             match self.may_wait_for(&batch) {
                 true => host.submit_at_once(number, batch),
                 false => host.submit(number, batch),
@@ -423,7 +451,7 @@ impl Replica {
         let indexes = entries.iter().map(|entry| entry::span(&entry.payload) as usize).sum();
         let is_small = (1..=SMALL_ENTRIES).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= SMALL_BYTES);
-        is_small && (self.raft.may_fall_silent() || self.raft.configuration().named().count() == 1)
+        is_small && (self.raft.may_fall_silent() || self.is_alone())
     }
 
     fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
@@ -438,6 +466,7 @@ impl Replica {
         self.disk.syncs.record(durable.took);
         durable.through.into_iter().for_each(|through| self.stages.durable(through, now));
         self.note_disk(&durable);
+        durable.through.into_iter().for_each(|through| self.tables.durable(through));
         match durable.through {
             Some(through) => self.raft.on_durable(through),
             None => self.raft.disk_answered(),
@@ -455,6 +484,7 @@ impl Replica {
         self.disk.counters = durable.counters;
         self.disk.disk_bytes = durable.disk_bytes;
         self.disk.log_bytes = durable.log_bytes;
+        self.note_free_bytes(durable.free_bytes);
         self.disk.free_bytes = durable.free_bytes;
     }
 
@@ -489,6 +519,11 @@ impl Replica {
         self.tend_quota();
         self.give_up_lead(now);
         self.snapshot.tick();
+        self.backlog.tick();
+        self.tables.merges.tick();
+        if self.waits_for_space() {
+            self.waiting.fail_unapplied_reads(&Refusal::NoSpace, host);
+        }
         self.expiry.tick();
         self.leaving = self.leaving.map(Leaving::tick);
         self.follow_clocks(now, host);
@@ -535,7 +570,7 @@ impl Replica {
     /// How many requests and snapshots this replica holds. None is held forever.
     pub fn held(&self) -> Held {
         Held {
-            waiting: self.waiting.count() + self.rounds.waiting(),
+            waiting: self.waiting.count() + self.rounds.waiting() + self.cold_reads.count(),
             turns: self.turns.count(),
             arrived: self.arrived.len(),
         }

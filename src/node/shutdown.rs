@@ -16,7 +16,7 @@ use super::stop::StopReason;
 pub(super) struct Threads<F: Fs> {
     pub(super) replica: Task<Result<(), StopReason>>,
     pub(super) writer: WriterThreads<F>,
-    pub(super) jobs: [WorkerEnd; 2],
+    pub(super) jobs: [WorkerEnd; 3],
 }
 
 /// Stops the node's threads in order when the replica's task ends, for any reason. The returned channel then turns `true`.

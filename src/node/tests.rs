@@ -358,6 +358,7 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         addresses: membership.voters.iter().map(|id| (*id, address(*id))).collect(),
         waiting_max: 8,
         round_writes: 1,
+        tables: super::tables::sizes::TableSizes::for_memory(None),
         no_lead: false,
     }
 }

@@ -55,6 +55,10 @@ pub(super) struct Core {
     pub(super) applied: Index,
     /// The tick since which the next committed entries, evicted from memory, are being read back from disk.
     pub(super) awaits_older: Option<u64>,
+    /// The host takes no committed entries for now.
+    pub(super) holds_committed: bool,
+    /// The tick since which the host's disk keeps it from applying the entries that it has.
+    pub(super) blocked_since: Option<u64>,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
     pub(super) met: BTreeMap<NodeId, Acquaintance>,
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
@@ -116,6 +120,8 @@ impl Core {
             delivered: base.index,
             applied: base.index,
             awaits_older: None,
+            holds_committed: false,
+            blocked_since: None,
             met: BTreeMap::new(),
             bootstrapped_with,
             greetings: Greetings::default(),
@@ -228,7 +234,11 @@ impl Core {
     /// Whether reading committed entries has taken so long that another member should lead. Never true if this node alone is a
     /// quorum.
     pub(super) fn hangs_reading(&self) -> bool {
-        let hangs = self.awaits_older.is_some_and(|since| self.now - since > self.patience_max());
+        let hangs = self
+            .awaits_older
+            .iter()
+            .chain(&self.blocked_since)
+            .any(|since| self.now - since > self.patience_max());
         hangs && !self.is_alone()
     }
 
@@ -504,7 +514,7 @@ impl Core {
 
     /// Whether there are committed entries to hand out that are not waiting to be read back from disk.
     pub(super) fn has_committed(&self) -> bool {
-        self.delivered < self.committed && self.awaits_older.is_none()
+        self.delivered < self.committed && self.awaits_older.is_none() && !self.holds_committed
     }
 
     /// The next entries to apply.

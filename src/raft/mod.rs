@@ -413,6 +413,14 @@ impl Raft {
         let delivered = self.core.delivered;
         assert!(through <= delivered, "applied {through}, but only {delivered} was handed out");
         self.core.applied = self.core.applied.max(through);
+        self.core.blocked_since = None;
+    }
+
+    /// While `holds`, no [`Ready`] has committed entries. `is_blocked`: the host waits for its disk before it can apply those that
+    /// it has. A leader steps down if that lasts, and no entry is applied meanwhile.
+    pub fn hold_committed(&mut self, holds: bool, is_blocked: bool) {
+        self.core.holds_committed = holds;
+        self.core.blocked_since = is_blocked.then(|| self.core.blocked_since.unwrap_or(self.core.now));
     }
 
     /// Entries up to `through` can be read back through [`EvictedEntries`], so the heap may drop them.

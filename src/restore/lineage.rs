@@ -165,11 +165,11 @@ impl<'a> Lineage<'a> {
                 if common.any(|entry| entry.is_unique && entry.index >= position.index) {
                     continue;
                 }
-                let summary = |map| (has_writes(&map), map.digest());
-                let Some((is_written, theirs)) = opened[other].map_at(position).map(summary) else {
+                let summary = |map: crate::kv::StateMachine| Some((has_writes(&map), map.digest().ok()?));
+                let Some((is_written, theirs)) = opened[other].map_at(position).and_then(summary) else {
                     continue;
                 };
-                match digest.get_or_insert_with(|| jobs::map_of(&snapshot).ok().map(|map| map.digest())) {
+                match digest.get_or_insert_with(|| jobs::map_of(&snapshot).ok()?.digest().ok()) {
                     Some(ours) if *ours != theirs => return Err(self.diverged(one, other, position.index)),
                     Some(_) if is_written => self.link(one, other),
                     Some(_) | None => {}

@@ -278,7 +278,7 @@ impl<F: Fs> Found<F> {
 
     /// A page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) returns it.
     pub fn scan(&self, scan: &Scan) -> Page {
-        self.0.map.scan(scan)
+        self.0.map.scan(scan).unwrap_or_default()
     }
 
     /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.

@@ -177,13 +177,14 @@ pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Conf
         Kind::Command => {
             let body = entry.payload.get(1..).unwrap_or_default();
             let proposal = Proposal::decode(body, map.limits());
-            map.apply(position, proposal.map_err(|error| unknown(error.to_string()))?);
+            map.apply(position, proposal.map_err(|error| unknown(error.to_string()))?)
+                .map_err(|error| RestoreError::Snapshot(error.into()))?;
         }
         Kind::Span => {
             let (count, body) = entry::span_body(&entry.payload);
             let span = Span::decode(count, body).map_err(|error| unknown(error.to_string()))?;
             for (position, proposal) in entry::positions(entry).zip(span.proposals()) {
-                map.apply(position, proposal);
+                map.apply(position, proposal).map_err(|error| RestoreError::Snapshot(error.into()))?;
             }
         }
     }

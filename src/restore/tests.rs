@@ -51,7 +51,9 @@ fn maps() -> BTreeMap<u64, StateMachine> {
     let after = |index| {
         let entry = agreed(index);
         match entry::command_body(&entry.payload) {
-            Some(body) => _ = map.apply(entry.position, Proposal::decode(&body, map.limits()).unwrap()),
+            Some(body) => {
+                _ = map.apply(entry.position, Proposal::decode(&body, map.limits()).unwrap()).unwrap()
+            }
             None => map.skip(entry.position),
         }
         (index, map.clone())
@@ -141,7 +143,7 @@ fn what_is_put_together_was_agreed_on() {
             assert!(applied.term.0 % 2 == 1, "seed {seed}: {applied}");
             continue;
         }
-        assert_eq!(found.0.map.digest(), maps[&index].digest(), "seed {seed}: at {index}");
+        assert_eq!(found.0.map.digest().unwrap(), maps[&index].digest().unwrap(), "seed {seed}: at {index}");
         let damaged = found.sources().iter().filter(|source| source.damage.is_some()).count();
         short += u64::from(index < LAST);
         healed += u64::from(index == LAST && damaged == 3);
@@ -183,7 +185,7 @@ fn what_was_replaced_in_a_lost_part_of_a_log_does_not_count() {
     fs::write(&path, bytes).unwrap();
     let found = look(&dirs).unwrap();
     assert_eq!((found.index(), found.missing()), (20, None));
-    assert_eq!(found.0.map.digest(), maps[&20].digest());
+    assert_eq!(found.0.map.digest().unwrap(), maps[&20].digest().unwrap());
 }
 
 /// The writes from `first` to `last`, which are of one term, as one entry.
@@ -223,7 +225,7 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
     {
         let found = look(dirs).unwrap();
         assert_eq!((found.index(), found.missing()), (index, missing));
-        assert_eq!(found.0.map.digest(), maps[&index].digest());
+        assert_eq!(found.0.map.digest().unwrap(), maps[&index].digest().unwrap());
     }
 }
 
@@ -310,7 +312,7 @@ fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
         (second.index(), second.0.configuration.era, second.0.configuration.members.len()),
         (LAST + GAP, 1, 1)
     );
-    assert_eq!(second.0.map.scan(&all()), maps[&LAST].scan(&all()));
+    assert_eq!(second.0.map.scan(&all()).unwrap(), maps[&LAST].scan(&all()).unwrap());
 }
 
 fn all() -> crate::kv::Scan {

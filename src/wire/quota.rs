@@ -42,29 +42,42 @@ pub enum QuotaSource {
         /// The bytes of memory that it may use.
         memory: u64,
     },
+    /// The disk of a node whose map may be larger than its memory.
+    #[non_exhaustive]
+    Disk {
+        /// The bytes that are free there, and those that the map's tables take.
+        space: u64,
+    },
+    /// The memory for the TTLs of a map that is larger than memory. Only in an error, whose sizes are then those of the TTLs.
+    Ttls,
 }
 
 /// The gauge with the id of the member that determines the quota; 0 if none does.
 const MEMBER: &str = "map_quota_member_now";
 /// The gauge with the memory that determines the quota; 0 if the quota is set.
 const MEMORY: &str = "map_quota_memory_bytes_now";
+const DISK: &str = "map_quota_disk_bytes_now";
 
 impl QuotaSource {
     /// The source as two gauges among a node's counters.
-    pub(crate) fn counters(self) -> [(&'static str, u64); 2] {
-        let (id, memory) = match self {
-            Self::Setting => (0, 0),
-            Self::Member { id, memory } => (id, memory),
-            Self::Process { memory } => (0, memory),
+    pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
+        let (id, memory, space) = match self {
+            Self::Setting | Self::Ttls => (0, 0, 0),
+            Self::Disk { space } => (0, 0, space),
+            Self::Member { id, memory } => (id, memory, 0),
+            Self::Process { memory } => (0, memory, 0),
         };
-        [(MEMBER, id), (MEMORY, memory)]
+        [(MEMBER, id), (MEMORY, memory), (DISK, space)]
     }
 
     /// The source that a node's counters report.
     #[doc(hidden)]
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
         Some(match (*counters.get(MEMBER)?, *counters.get(MEMORY)?) {
-            (_, 0) => Self::Setting,
+            (_, 0) => counters
+                .get(DISK)
+                .filter(|space| **space > 0)
+                .map_or(Self::Setting, |&space| Self::Disk { space }),
             (0, memory) => Self::Process { memory },
             (id, memory) => Self::Member { id, memory },
         })
@@ -76,6 +89,8 @@ impl fmt::Display for QuotaSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Setting => f.write_str("an operator"),
+            Self::Disk { space } => write!(f, "the space on the disk ({} MiB)", space >> 20),
+            Self::Ttls => f.write_str("the memory for TTLs, which the sizes are of"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory >> 20),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory >> 20),
         }

@@ -21,6 +21,7 @@ mod durations;
 mod forks;
 mod growing;
 mod handles;
+mod large;
 mod leases;
 mod loading;
 mod lock;

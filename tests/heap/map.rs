@@ -40,7 +40,7 @@ fn value(byte: u8, length: usize) -> Bytes {
 
 fn apply(map: &mut StateMachine, request: Request) -> Outcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
-    map.apply(position, Proposal { at: LogTime(0), request })
+    map.apply(position, Proposal { at: LogTime(0), request }).unwrap()
 }
 
 fn open(map: &mut StateMachine) -> SessionId {
@@ -100,7 +100,7 @@ fn mem_append_2() {
             execute(&mut map, *session, sequence, Command::Append { key, value });
         }
     }
-    let (held, there) = (heap_since(before), map.get(b"key").expect("appended").value.len());
+    let (held, there) = (heap_since(before), map.get(b"key").unwrap().expect("appended").value.len());
     assert_eq!(there, part * CLIENTS * APPENDS);
     assert!((there..=2 * there + SLACK).contains(&held), "{held} bytes for a value of {there}");
 }
@@ -143,10 +143,10 @@ fn pairs_take_little_more_than_their_data() {
     let session = open(&mut map);
     for sequence in 1..=MANY {
         let position = Position::new(map.applied().index.0 + 1, 1);
-        map.apply(position, put(session, sequence, sequence * 7_368_787 % MANY, value(b'x', 256)));
+        map.apply(position, put(session, sequence, sequence * 7_368_787 % MANY, value(b'x', 256))).unwrap();
     }
     let put = heap_since(before);
-    let content: Vec<Vec<u8>> = map.image().chunks().collect();
+    let content: Vec<Vec<u8>> = map.image().chunks().map(Result::unwrap).collect();
     drop(map);
 
     before = HEAP.current_usage();

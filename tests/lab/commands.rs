@@ -214,7 +214,7 @@ impl Lab {
     pub(crate) fn executed(&self) -> BTreeMap<usize, String> {
         let value = |at: usize| {
             let life = self.world.nodes[at].life.as_ref()?;
-            let found = life.replica.map().get(KEY);
+            let found = life.replica.map().get(KEY).unwrap();
             Some(found.map(|found| String::from_utf8_lossy(&found.value).into_owned()).unwrap_or_default())
         };
         self.all().filter_map(|at| Some((at, value(at)?))).collect()

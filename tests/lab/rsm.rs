@@ -55,7 +55,7 @@ impl Lab {
     fn counters(&self) -> Vec<u64> {
         let lives = self.world.nodes.iter().filter_map(|node| node.life.as_ref());
         lives
-            .map(|life| life.replica.map().get(COUNTER).map_or(0, |found| found.value.len() as u64))
+            .map(|life| life.replica.map().get(COUNTER).unwrap().map_or(0, |found| found.value.len() as u64))
             .collect()
     }
 

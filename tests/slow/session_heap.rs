@@ -13,7 +13,7 @@ const BYTES_PER_SESSION: usize = 200;
 
 fn apply(map: &mut StateMachine, at: u64, request: Request) -> Outcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
-    map.apply(position, Proposal { at: LogTime(at), request })
+    map.apply(position, Proposal { at: LogTime(at), request }).unwrap()
 }
 
 fn run(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
@@ -76,7 +76,7 @@ fn idle_sessions_are_small_and_images_are_free() {
     // Streaming holds one chunk at a time.
     HEAP.reset_peak_usage();
     let before = HEAP.current_usage();
-    let length: usize = image.chunks().map(|chunk| chunk.len()).sum();
+    let length: usize = image.chunks().map(Result::unwrap).map(|chunk| chunk.len()).sum();
     let peak = HEAP.peak_usage() - before;
     assert!(length > 8_000_000 && peak < 512 * 1024, "{peak} bytes held to stream {length}");
 

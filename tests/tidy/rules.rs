@@ -53,7 +53,18 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("src/codec.rs", &["crate::codec"]),
     ("src/check", &["crate::check"]),
     ("src/lines", &["crate::lines", "crate::check"]),
-    ("src/kv", &["crate::kv", "crate::codec", "raftmap_storage::random", "raftmap_storage::types"]),
+    // Its tests write tables to the model disk.
+    ("src/kv/tests", &["crate::kv", "crate::codec", "raftmap_storage"]),
+    (
+        "src/kv",
+        &[
+            "crate::kv",
+            "crate::codec",
+            "raftmap_storage::random",
+            "raftmap_storage::table",
+            "raftmap_storage::types",
+        ],
+    ),
     ("src/raft", &["crate::raft", "raftmap_storage::random", "raftmap_storage::types"]),
     ("src/wire", &["crate::wire", "crate::kv", "crate::raft", "crate::codec", "raftmap_storage::types"]),
     (
@@ -246,6 +257,7 @@ const PURE: &[&str] = &[
     "src/node/membership",
     "src/node/replica.rs",
     "src/node/replica",
+    "src/node/tables/sizes.rs",
     "storage/src/random.rs",
     "storage/src/types.rs",
 ];

@@ -29,6 +29,11 @@ pub(crate) fn allow<T>(call: impl FnOnce() -> T) -> T {
     call()
 }
 
+/// Whether this thread is within a blocking call, and so may read the tables of a lent map itself.
+pub(in crate::clerk) fn has_permission() -> bool {
+    MAY_BLOCK.get()
+}
+
 /// Uses up this thread's permission to block.
 pub(super) fn take_permission() -> bool {
     MAY_BLOCK.take()

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap_storage::types::Index;
 
 use super::{Machine, Reads};
-use crate::kv::{HeldStates, LogTime, SnapshotRequest, StateMachine, Wanted};
+use crate::kv::{HeldStates, LogTime, ReadResult, SnapshotRequest, StateMachine, Wanted};
 use crate::wire::client::{Answer, Query};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
@@ -61,27 +61,38 @@ impl Lent {
     }
 
     /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
-    pub fn answer(&self, query: &Query, age: impl FnOnce() -> Duration) -> Option<Answer> {
+    ///
+    /// # Errors
+    /// A table cannot be read, or not without waiting: see [`Lent::blocking`].
+    pub fn answer(&self, query: &Query, age: impl FnOnce() -> Duration) -> ReadResult<Option<Answer>> {
         let (map, index) = (&self.map, self.map.applied_index());
-        Some(match query {
-            Query::Get { key } => Answer::Got { index, found: map.get(key) },
-            Query::Scan(scan) => Answer::Page { index, page: map.scan(scan) },
-            Query::Len => Answer::Len { index, pairs: map.len() as u64 },
+        Ok(match query {
+            Query::Get { key } => Some(Answer::Got { index, found: map.get(key)? }),
+            Query::Scan(scan) => Some(Answer::Page { index, page: map.scan(scan)? }),
+            Query::Len => Some(Answer::Len { index, pairs: map.len() as u64 }),
             Query::Select(select) => {
                 let clock = self.clock.filter(|_| matches!(select.wanted, Wanted::Ttls(_)));
                 let now = clock.map_or(map.log_time(), |LentClock { log_time, runs_for }| {
                     LogTime(log_time.0.saturating_add(age().min(runs_for).as_millis() as u64))
                 });
-                Answer::Selected { index, selected: map.select(select, now) }
+                Some(Answer::Selected { index, selected: map.select(select, now)? })
             }
             Query::Snapshot(request) => match &**request {
-                SnapshotRequest::Read(id, read) => {
-                    Answer::Snapshot { index: id.index, response: self.snapshots.read(*id, read)? }
-                }
-                SnapshotRequest::Open { .. } | SnapshotRequest::Close(_) => return None,
+                SnapshotRequest::Read(id, read) => self
+                    .snapshots
+                    .read(*id, read)?
+                    .map(|response| Answer::Snapshot { index: id.index, response }),
+                SnapshotRequest::Open { .. } | SnapshotRequest::Close(_) => None,
             },
-            Query::WatchRequest(_) | Query::Entry { .. } => return None,
+            Query::WatchRequest(_) | Query::Entry { .. } => None,
         })
+    }
+
+    /// What `query` needs of this state, for a thread that may wait for the disk.
+    #[must_use]
+    pub fn blocking(&self, query: &Query) -> Self {
+        let snapshot = if let Query::Snapshot(request) = query { request.id() } else { None };
+        Self { map: self.map.blocking(), snapshots: self.snapshots.blocking(snapshot), ..*self }
     }
 }
 

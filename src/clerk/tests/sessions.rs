@@ -204,8 +204,8 @@ fn two_copies_of_one_clerk_both_have_their_writes_done() {
             _ => kv::Request::Open { owner },
         };
         let at = Position::new(map.applied().index.0 + 1, 1);
-        let outcome = map.apply(at, Proposal { at: LogTime(0), request });
-        (answer_to(outcome), map.get(b"k").map(|found| found.value))
+        let outcome = map.apply(at, Proposal { at: LogTime(0), request }).unwrap();
+        (answer_to(outcome), map.get(b"k").unwrap().map(|found| found.value))
     };
     let open = Request { id: 0, body: Ask::Open };
     (0..7).for_each(|_| _ = apply(&open));

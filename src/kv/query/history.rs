@@ -109,7 +109,7 @@ impl History {
     }
 
     /// The retained changes after `index`, in order, each with its log index.
-    pub(in crate::kv) fn after(&self, index: u64) -> impl Iterator<Item = (u64, &[u8], Effect<'_>)> {
+    pub(crate) fn after(&self, index: u64) -> impl Iterator<Item = (u64, &[u8], Effect<'_>)> {
         let first = self.blocks.partition_point(|block| block.last <= index);
         self.blocks.range(first..).flat_map(Block::changes).skip_while(move |(at, ..)| *at <= index)
     }

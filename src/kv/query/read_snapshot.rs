@@ -1,7 +1,9 @@
 //! Read snapshots: past states of the map that one member holds for its clients. They are not replicated state.
 //!
-//! A read snapshot shares its pages with the map, so it takes memory only as writes replace them.
+//! A read snapshot shares its pages with the map, so it takes memory only as writes replace them. It also holds the map's
+//! layers, and so keeps a tree in memory after that is written to a table.
 
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use super::scan::{PAGE_PAIRS, Page, Scan};
 use super::select::WantedKey;
 use crate::codec::{self, optional_octets};
+use crate::kv::layers::{Frozen, ReadResult};
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::{Pairs, Versioned};
 use crate::kv::transaction::PARTS_MAX;
@@ -112,6 +115,10 @@ pub struct ReadSnapshots {
     limits: ReadSnapshotLimits,
     held: HeldStates,
     revision: u64,
+    /// The bytes of each tree that was written to a table, and the indexes of the states that hold it.
+    written_trees: Vec<(RangeInclusive<u64>, u64)>,
+    /// How many of those bytes do not count against the limit.
+    written_bytes_max: u64,
 }
 
 /// The states of a member's read snapshots, each with its expiry time by the member's clock. A clone is one pointer.
@@ -120,8 +127,27 @@ pub struct HeldStates(OrdMap<ReadSnapshotId, (Arc<Pairs>, Duration)>);
 
 impl HeldStates {
     /// Reads from a state, if it is held.
-    pub fn read(&self, id: ReadSnapshotId, read: &SnapshotRead) -> Option<SnapshotResponse> {
-        self.0.get(&id).map(|(pairs, _)| pairs.read(read))
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn read(&self, id: ReadSnapshotId, read: &SnapshotRead) -> ReadResult<Option<SnapshotResponse>> {
+        self.0.get(&id).map(|(pairs, _)| pairs.read(read)).transpose()
+    }
+
+    /// Only the state of `id`, for a thread that may wait for the disk.
+    #[must_use]
+    pub fn blocking(&self, id: Option<ReadSnapshotId>) -> Self {
+        let held = id.and_then(|id| self.0.get_key_value(&id));
+        Self(
+            held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.blocking()), *until)))
+                .into_iter()
+                .collect(),
+        )
+    }
+
+    fn has_any_within(&self, indexes: &RangeInclusive<u64>) -> bool {
+        let first = self.0.get_next(&ReadSnapshotId { index: Index(*indexes.start()), token: 0 });
+        first.is_some_and(|(id, _)| indexes.contains(&id.index.0))
     }
 }
 
@@ -165,7 +191,13 @@ impl SnapshotRequest {
 impl ReadSnapshots {
     /// Holds none yet.
     pub fn new(limits: ReadSnapshotLimits) -> Self {
-        Self { limits, held: HeldStates::default(), revision: 0 }
+        Self {
+            limits,
+            held: HeldStates::default(),
+            revision: 0,
+            written_trees: Vec::new(),
+            written_bytes_max: 0,
+        }
     }
 
     /// The states that are held now.
@@ -185,40 +217,70 @@ impl ReadSnapshots {
 
     /// An upper bound of the memory that they keep alive beside `map`, in bytes.
     pub fn bytes(&self, map: &StateMachine) -> u64 {
+        self.replaced_bytes(map) + self.written_bytes()
+    }
+
+    fn replaced_bytes(&self, map: &StateMachine) -> u64 {
         let oldest = self.held.0.get_min();
         oldest.map_or(0, |(_, (pairs, _))| {
             map.pairs.tree.retained.bytes.saturating_sub(pairs.tree.retained.bytes)
         })
     }
 
+    fn written_bytes(&self) -> u64 {
+        let held = self.written_trees.iter().filter(|(indexes, _)| self.held.has_any_within(indexes));
+        held.map(|(_, bytes)| bytes).sum()
+    }
+
+    /// A table has replaced `frozen` in `map`. From now on read snapshots may keep `bytes_max` of such trees beyond their limit.
+    pub fn tree_was_written(&mut self, frozen: &Frozen, map: &StateMachine, bytes_max: u64) {
+        self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.bytes()));
+        self.written_trees.retain(|(indexes, _)| self.held.has_any_within(indexes));
+        self.written_bytes_max = bytes_max;
+    }
+
+    /// Releases the oldest, unless their client decides how long they are held. Returns whether it has released one.
+    pub fn release_oldest(&mut self) -> bool {
+        let oldest =
+            self.held.0.get_min().map(|(id, _)| *id).filter(|_| self.limits.lifetime != Duration::MAX);
+        oldest.inspect(|oldest| self.release(*oldest)).is_some()
+    }
+
     /// Serves a request at the member whose applied state is `map`. Also returns the index of the state that it is about.
+    ///
+    /// # Errors
+    /// A table cannot be read.
     pub fn serve(
         &mut self,
         now: Duration,
         map: &mut StateMachine,
         request: &SnapshotRequest,
-    ) -> (Index, SnapshotResponse) {
-        match request {
+    ) -> ReadResult<(Index, SnapshotResponse)> {
+        Ok(match request {
             SnapshotRequest::Open { .. } if self.held.0.len() >= self.limits.count => {
                 (map.applied_index(), SnapshotResponse::TooMany)
             }
             SnapshotRequest::Open { token } => {
                 let id = ReadSnapshotId { index: map.applied_index(), token: *token };
-                let pairs = Pairs { tree: map.pairs.tree.clone(), ..Pairs::default() };
+                let pairs = Pairs {
+                    tree: map.pairs.tree.clone(),
+                    layers: map.pairs.layers.clone(),
+                    ..Pairs::default()
+                };
                 map.pairs.tree.retained.set_newest(Some(&pairs.tree));
                 self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
                 self.revision += 1;
                 (id.index, SnapshotResponse::Opened)
             }
             SnapshotRequest::Read(id, read) => {
-                (id.index, self.held.read(*id, read).unwrap_or(SnapshotResponse::Gone))
+                (id.index, self.held.read(*id, read)?.unwrap_or(SnapshotResponse::Gone))
             }
             SnapshotRequest::Close(id) => {
                 self.release(*id);
                 self.keep_within_memory(map);
                 (id.index, SnapshotResponse::Gone)
             }
-        }
+        })
     }
 
     /// Releases those whose lifetime is over.
@@ -233,7 +295,8 @@ impl ReadSnapshots {
 
     /// Releases the oldest while the writes to `map` have left them more memory than they may keep.
     pub fn keep_within_memory(&mut self, map: &mut StateMachine) {
-        while self.bytes(map) > self.limits.bytes as u64
+        while self.replaced_bytes(map) + self.written_bytes().saturating_sub(self.written_bytes_max)
+            > self.limits.bytes as u64
             && let Some((oldest, _)) = self.held.0.get_min()
         {
             self.release(*oldest);
@@ -244,31 +307,42 @@ impl ReadSnapshots {
     /// Releases all, because the map is replaced: each would keep the whole old map alive.
     pub fn clear(&mut self) {
         (self.held, self.revision) = (HeldStates::default(), self.revision + 1);
+        self.written_trees.clear();
     }
 }
 
 impl StateMachine {
     /// Reads from this state, as from a read snapshot of it.
-    pub fn read(&self, read: &SnapshotRead) -> SnapshotResponse {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn read(&self, read: &SnapshotRead) -> ReadResult<SnapshotResponse> {
         self.pairs.read(read)
     }
 }
 
 impl Pairs {
-    fn read(&self, read: &SnapshotRead) -> SnapshotResponse {
-        match read {
+    fn read(&self, read: &SnapshotRead) -> ReadResult<SnapshotResponse> {
+        Ok(match read {
             SnapshotRead::Keys(keys) => {
-                self.each(keys, |_, found| found).map_or(SnapshotResponse::TooLong, SnapshotResponse::Values)
+                self.each(keys, |_, found| found)?.map_or(SnapshotResponse::TooLong, SnapshotResponse::Values)
             }
-            SnapshotRead::Page(scan) => SnapshotResponse::Page(self.scan(scan)),
-            SnapshotRead::PageBack(scan) => SnapshotResponse::Page(self.scan_back(scan)),
+            SnapshotRead::Page(scan) => SnapshotResponse::Page(self.scan(scan)?),
+            SnapshotRead::PageBack(scan) => SnapshotResponse::Page(self.scan_back(scan)?),
             SnapshotRead::Count(scan) => {
-                let mut keys = self.ascending(scan).map(|(_, pair)| pair.key);
-                let counted = (1..=scan.limit.clamp(1, COUNT_PAIRS)).zip(&mut keys).last();
-                let last =
-                    counted.filter(|_| keys.next().is_some()).map(|(_, key)| Bytes::copy_from_slice(key));
-                SnapshotResponse::Counted { pairs: counted.map_or(0, |(pairs, _)| pairs.into()), last }
+                let (limit, mut seen, mut last) = (scan.limit.clamp(1, COUNT_PAIRS), 0, None);
+                self.each_key(&scan.keys, scan.after.as_deref(), |key, _| {
+                    seen += 1;
+                    if seen == limit {
+                        last = Some(Bytes::copy_from_slice(key));
+                    }
+                    seen <= limit
+                })?;
+                SnapshotResponse::Counted {
+                    pairs: seen.min(limit).into(),
+                    last: last.filter(|_| seen > limit),
+                }
             }
-        }
+        })
     }
 }

@@ -3,14 +3,15 @@
 use std::ops::{Bound, RangeBounds};
 
 use bytes::Bytes;
+use raftmap_storage::table::Direction;
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
 
 use crate::codec::{self, octets, optional_octets};
+use crate::kv::layers::{MergedScan, ReadResult};
 use crate::kv::prefix::end_of;
-use crate::kv::snapshot::format::StoredPair;
 use crate::kv::store::page::Page as StoredPage;
 use crate::kv::store::pairs::Pairs;
+use crate::kv::store::tree::Located;
 
 /// The maximum number of pairs in a page, whatever the request's limit.
 pub const PAGE_PAIRS: u32 = 10_000;
@@ -157,6 +158,14 @@ impl Keys {
         }
     }
 
+    /// The first key after the range; `None` if there is none.
+    fn end(&self) -> Option<Bytes> {
+        match self {
+            Self::Prefix(prefix) => end_of(prefix),
+            Self::Range { end, .. } => end.clone(),
+        }
+    }
+
     /// Whether `key`, which must not be before [`Keys::first`], is in the range.
     pub(in crate::kv) fn holds(&self, key: &[u8]) -> bool {
         match self {
@@ -167,42 +176,86 @@ impl Keys {
 }
 
 impl Pairs {
-    /// The pairs in the range, in ascending key order.
-    pub(in crate::kv) fn within<'a>(&'a self, keys: &'a Keys) -> impl Iterator<Item = StoredPair<'a>> {
-        let pairs = self.tree.pages_from(keys.first()).flat_map(|page| page.pairs());
-        pairs.skip_while(|pair| pair.key < keys.first()).take_while(|pair| keys.holds(pair.key))
+    /// The pairs of the tree that are in the range and above `after`.
+    fn ascending<'a>(&'a self, keys: &'a Keys, after: Option<&'a [u8]>) -> impl Iterator<Item = Located<'a>> {
+        let pairs = self.tree.ascending(after.map_or(keys.first(), |after| after.max(keys.first())));
+        pairs
+            .skip_while(move |(_, pair)| Some(pair.key) == after)
+            .take_while(|(_, pair)| keys.holds(pair.key))
     }
 
-    /// The pairs that remain of a scan, each with the page that stores it.
-    pub(in crate::kv) fn ascending<'a>(&'a self, scan: &'a Scan) -> impl Iterator<Item = Located<'a>> {
-        let (first, after) = (scan.keys.first(), scan.after.as_deref());
-        let start = after.map_or(first, |after| after.max(first));
-        let pairs = self.tree.pages_from(start).flat_map(|page| page.pairs().map(move |pair| (page, pair)));
-        let pairs = pairs.skip_while(move |(_, pair)| pair.key < start || Some(pair.key) == after);
-        pairs.take_while(|(_, pair)| scan.keys.holds(pair.key))
+    /// Passes to `read` the pairs of all layers that are in the range and above `after`. `None`: the tree is the only layer.
+    #[inline]
+    fn through_layers<T>(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        read: impl FnOnce(MergedScan<'_>) -> ReadResult<T>,
+    ) -> Option<ReadResult<T>> {
+        let layers = self.layers.as_ref()?;
+        let (next, end) = (after.map(|after| [after, &[0]].concat()).unwrap_or_default(), keys.end());
+        let range = (keys.first().max(&next), end.as_deref());
+        Some(MergedScan::new((&self.tree, layers), range, Direction::Ascending).and_then(read))
     }
 
-    pub(in crate::kv) fn scan(&self, scan: &Scan) -> Page {
-        fill_page(self.ascending(scan), scan.limit)
+    /// Passes to `visit` each key in the range and above `after`, in ascending order and with its version, until it returns `false`.
+    pub(in crate::kv) fn each_key(
+        &self,
+        keys: &Keys,
+        after: Option<&[u8]>,
+        mut visit: impl FnMut(&[u8], u64) -> bool,
+    ) -> ReadResult<()> {
+        let merged = self.through_layers(keys, after, |mut pairs| {
+            while pairs.key()?.is_some_and(|(key, version)| visit(key, version)) {
+                pairs.step()?;
+            }
+            Ok(())
+        });
+        if merged.is_none() {
+            self.ascending(keys, after).all(|(_, pair)| visit(pair.key, pair.version));
+        }
+        merged.unwrap_or(Ok(()))
+    }
+
+    pub(in crate::kv) fn scan(&self, scan: &Scan) -> ReadResult<Page> {
+        let after = scan.after.as_deref();
+        self.through_layers(&scan.keys, after, |pairs| fill_page_from_layers(pairs, scan.limit))
+            .unwrap_or_else(|| Ok(fill_page(self.ascending(&scan.keys, after), scan.limit)))
     }
 
     /// A page in descending key order, of the keys below `scan.after`.
-    pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> Page {
-        let end = match &scan.keys {
-            Keys::Prefix(prefix) => end_of(prefix),
-            Keys::Range { end, .. } => end.clone(),
-        };
+    pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
+        let (start, end) = (scan.keys.first(), scan.keys.end());
         let end = end.iter().chain(&scan.after).min().map(|end| &end[..]);
-        let pairs = self.tree.pages_back_from(end).flat_map(|page| {
-            let pairs: SmallVec<[_; 8]> = page.pairs().map(|pair| (page, pair)).collect();
-            pairs.into_iter().rev()
-        });
-        let pairs = pairs.skip_while(|(_, pair)| end.is_some_and(|end| pair.key >= end));
-        fill_page(pairs.take_while(|(_, pair)| pair.key >= scan.keys.first()), scan.limit)
+        let Some(layers) = &self.layers else {
+            return Ok(fill_page(
+                self.tree.descending(end).take_while(|(_, pair)| pair.key >= start),
+                scan.limit,
+            ));
+        };
+        fill_page_from_layers(
+            MergedScan::new((&self.tree, layers), (start, end), Direction::Descending)?,
+            scan.limit,
+        )
     }
 }
 
-type Located<'a> = (&'a StoredPage, StoredPair<'a>);
+/// The page that [`fill_page`] gives for the same pairs.
+fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Page> {
+    let (limit, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, 0);
+    let mut page = Vec::with_capacity(limit.min(PREALLOCATED_PAIRS));
+    while page.len() < limit
+        && let Some(pair) = pairs.pair()?
+    {
+        bytes += pair.key.len() as u64 + pair.value.len() as u64;
+        if bytes > PAGE_BYTES && !page.is_empty() {
+            break;
+        }
+        page.push(pair);
+        pairs.step()?;
+    }
+    Ok(Page { pairs: page, more: !pairs.is_at_end() })
+}
 
 /// Keys and values are slices of the stored pages: a stored page costs one allocation, and its pairs none.
 fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {

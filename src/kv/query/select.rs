@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::scan::{Page, Scan};
 use crate::codec::{self, octets};
 use crate::kv::command::LogTime;
+use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::store::pairs::{Pairs, Versioned};
 use crate::kv::transaction::{Condition, PARTS_MAX};
@@ -123,21 +124,24 @@ impl Select {
 impl StateMachine {
     /// Reads the wanted data if the conditions are met. Remaining TTLs are measured from `now`, or from the map's log time if
     /// that is later.
-    pub fn select(&self, select: &Select, now: LogTime) -> Selected {
-        if self.pairs.first_unmet(&select.conditions).is_some() {
-            return Selected::Unmet;
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn select(&self, select: &Select, now: LogTime) -> ReadResult<Selected> {
+        if self.pairs.first_unmet(&select.conditions)?.is_some() {
+            return Ok(Selected::Unmet);
         }
         let with_ttl = |key: &[u8], found| {
             let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
             WithTtl { found, left: self.pairs.ttls.ends.get(key).map(left) }
         };
-        match &select.wanted {
-            Wanted::Page(scan) => Selected::Page(self.scan(scan)),
+        Ok(match &select.wanted {
+            Wanted::Page(scan) => Selected::Page(self.scan(scan)?),
             Wanted::Keys(keys) => {
-                self.pairs.each(keys, |_, found| found).map_or(Selected::TooLong, Selected::Values)
+                self.pairs.each(keys, |_, found| found)?.map_or(Selected::TooLong, Selected::Values)
             }
-            Wanted::Ttls(keys) => self.pairs.each(keys, with_ttl).map_or(Selected::TooLong, Selected::Ttls),
-        }
+            Wanted::Ttls(keys) => self.pairs.each(keys, with_ttl)?.map_or(Selected::TooLong, Selected::Ttls),
+        })
     }
 }
 
@@ -147,13 +151,16 @@ impl Pairs {
         &self,
         keys: &[WantedKey],
         tell: impl Fn(&[u8], Versioned) -> T,
-    ) -> Option<Vec<Option<T>>> {
-        let mut bytes = 0;
-        let one = |WantedKey(key): &WantedKey| {
-            let found = self.get(key);
+    ) -> ReadResult<Option<Vec<Option<T>>>> {
+        let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
+        for WantedKey(key) in keys {
+            let found = self.get(key)?;
             bytes += found.as_ref().map_or(0, |found| found.value.len());
-            (bytes <= SELECTED_BYTES_MAX).then(|| found.map(|found| tell(key, found)))
-        };
-        keys.iter().map(one).collect()
+            if bytes > SELECTED_BYTES_MAX {
+                return Ok(None);
+            }
+            all.push(found.map(|found| tell(key, found)));
+        }
+        Ok(Some(all))
     }
 }

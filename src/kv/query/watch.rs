@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::history::{Effect, History};
 use super::scan::{Keys, PAGE_PAIRS, Page, Scan};
 use crate::codec::{self, octets, optional_octets};
+use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 
 /// The maximum size of the changes in one response. A larger entry is reported as a gap, and then requested in parts.
@@ -110,9 +111,22 @@ impl WatchResponse {
 
 impl StateMachine {
     /// Serves a watch request from this map and the `history` of its changes.
-    pub fn watch(&self, history: &History, watch: &WatchRequest) -> WatchResponse {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn watch(&self, history: &History, watch: &WatchRequest) -> ReadResult<WatchResponse> {
+        let (response, scan) = self.watch_changes(history, watch);
+        Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
+    }
+
+    /// The response to a watch request without its page, and the scan of this very state that gives the page, if it has one.
+    pub(crate) fn watch_changes(
+        &self,
+        history: &History,
+        watch: &WatchRequest,
+    ) -> (WatchResponse, Option<Scan>) {
         let applied = self.applied.index.0;
-        let mut response = match watch.through {
+        let response = match watch.through {
             Through::Nothing => WatchResponse::nothing(applied..applied),
             Through::Key(_) | Through::All => changes(history, watch, applied),
         };
@@ -121,10 +135,9 @@ impl StateMachine {
             Through::Key(last) if (response.after, response.index) == (watch.after, applied) => {
                 Some(last.clone())
             }
-            Through::Key(_) | Through::All => return response,
+            Through::Key(_) | Through::All => return (response, None),
         };
-        response.page = Some(self.scan(&Scan { keys: watch.keys.clone(), after, limit: PAGE_PAIRS }));
-        response
+        (response, Some(Scan { keys: watch.keys.clone(), after, limit: PAGE_PAIRS }))
     }
 
     /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's

@@ -2,7 +2,8 @@
 //!
 //! ```text
 //! content := version (1) head pair* session* ttl*
-//! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, ttl 4
+//!          | 128 + version (1) head tables session* ttl*       the pairs are in the data directory's tables
+//! record  := kind (1) body length (4) body            head is kind 1, pair 2, session 3, ttl 4, tables 5
 //! ```
 //!
 //! | body    | fields and their bytes                                                                   |
@@ -14,10 +15,12 @@
 //! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
 //! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `Kept` |
 //! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
+//! | tables  | bytes of all keys and values 8                                                           |
 //!
 //! Pairs and TTLs are sorted by key, sessions by id, replies by sequence. Checksums are left to the enclosing file.
 //!
-//! Every release reads version 1. A map switches to version 2 at the first entry that not every release can apply.
+//! Every release reads version 1. A map switches to version 2 at the first entry that not every release can apply. Backups,
+//! digests and transfers always have the first form, wherever the pairs are.
 
 use bytes::BufMut;
 use raftmap_storage::types::{Index, Position};
@@ -33,21 +36,25 @@ use crate::kv::session::{Executed, Session};
 pub(in crate::kv) const FIRST_VERSION: u8 = 1;
 /// The newest format version.
 pub(in crate::kv) const VERSION: u8 = 2;
+/// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
+pub(in crate::kv) const WITH_TABLES: u8 = 128;
 /// Bytes before a record's body.
 pub(in crate::kv) const RECORD_HEADER: usize = 5;
 const HEAD_BODY: usize = 64;
 const LIFE_FIXED: usize = 8;
+const TABLES_BODY: usize = 8;
 const PAIR_FIXED: usize = 12;
 const SESSION_FIXED: usize = 48;
 const REPLY: usize = 33;
 
-/// Record kinds, in file order.
+/// Record kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::kv) enum Kind {
     Head = 1,
     Pair = 2,
     Session = 3,
     Life = 4,
+    Tables = 5,
 }
 
 /// The first record.
@@ -64,7 +71,9 @@ pub(in crate::kv) struct Head {
 
 impl Kind {
     pub(in crate::kv) fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Head, Self::Pair, Self::Session, Self::Life].into_iter().find(|kind| *kind as u8 == byte)
+        [Self::Head, Self::Pair, Self::Session, Self::Life, Self::Tables]
+            .into_iter()
+            .find(|kind| *kind as u8 == byte)
     }
 
     /// The maximum body length for this kind, checked before the body is buffered.
@@ -74,6 +83,7 @@ impl Kind {
             Self::Pair => PAIR_FIXED + limits.key_bytes as usize + limits.value_bytes as usize,
             Self::Session => SESSION_FIXED + limits.window as usize * REPLY,
             Self::Life => LIFE_FIXED + limits.key_bytes as usize,
+            Self::Tables => TABLES_BODY,
         }
     }
 }
@@ -187,6 +197,11 @@ pub(in crate::kv) fn put_life(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
     put_header(out, Kind::Life, LIFE_FIXED + key.len());
     out.put_u64_le(end.0);
     out.put_slice(key);
+}
+
+pub(in crate::kv) fn put_tables(out: &mut Vec<u8>, data_bytes: u64) {
+    put_header(out, Kind::Tables, TABLES_BODY);
+    out.put_u64_le(data_bytes);
 }
 
 pub(in crate::kv) fn take_life(mut body: Body<'_>) -> Option<(LogTime, &[u8])> {

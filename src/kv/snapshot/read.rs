@@ -1,11 +1,14 @@
 //! Rebuilds a state machine from a snapshot's content, fed in chunks of any size. Every record is validated as untrusted input.
 
+use raftmap_storage::table::{Part, Record, Table};
+use raftmap_storage::types::Position;
 use thiserror::Error;
 
 use super::format::{
-    Body, FIRST_VERSION, Head, Kind, RECORD_HEADER, VERSION, take_life, take_pair, take_session,
+    Body, FIRST_VERSION, Head, Kind, RECORD_HEADER, VERSION, WITH_TABLES, take_life, take_pair, take_session,
 };
 use crate::kv::command::SessionId;
+use crate::kv::layers::Layers;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::pairs::{Builder, Pairs};
@@ -31,6 +34,11 @@ pub enum RestoreError {
         /// The check that failed.
         what: &'static str,
     },
+    /// The snapshot is that of a map that is larger than memory.
+    #[error(
+        "the snapshot has no pairs: they are in the table files beside it; use its whole data directory, or a backup"
+    )]
+    NeedsTables,
     /// The content is truncated: feed the rest, or use another copy of the snapshot.
     #[error("snapshot content ends after {at} bytes, before its last record is complete")]
     Incomplete {
@@ -47,10 +55,10 @@ pub enum RestoreError {
 /// let map = StateMachine::new(Limits::default());
 /// let mut restore = Restore::new();
 /// for chunk in map.image().chunks() {
-///     restore.feed(&chunk)?;
+///     restore.feed(&chunk?)?;
 /// }
-/// assert_eq!(restore.finish()?.digest(), map.digest());
-/// # Ok::<(), raftmap::kv::RestoreError>(())
+/// assert_eq!(restore.finish()?.digest()?, map.digest()?);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
 pub struct Restore {
@@ -59,6 +67,12 @@ pub struct Restore {
     ttls: Ttls,
     version: u8,
     head: Head,
+    /// Whether the map will have its pairs in tables.
+    is_for_tables: bool,
+    /// Whether the content leaves them out.
+    omits_pairs: bool,
+    /// What such a content says of the bytes of all keys and values.
+    data_bytes: Option<u64>,
     next: Expected,
     /// The part of the next header or body received so far.
     pending: Vec<u8>,
@@ -105,6 +119,9 @@ impl Restore {
             ttls: Ttls::default(),
             version: FIRST_VERSION,
             head,
+            is_for_tables: false,
+            omits_pairs: false,
+            data_bytes: None,
             next: Expected::Version,
             pending: Vec::new(),
             fed: 0,
@@ -113,13 +130,38 @@ impl Restore {
         }
     }
 
+    /// A decoder that keeps no pairs, for a map that will have them in tables. It also accepts a content without pairs.
+    pub fn for_tables() -> Self {
+        Self { is_for_tables: true, ..Self::new() }
+    }
+
+    /// Whether a content that begins with these bytes leaves its pairs to tables.
+    pub fn needs_tables(start: &[u8]) -> bool {
+        start
+            .first()
+            .and_then(|byte| byte.checked_sub(WITH_TABLES))
+            .is_some_and(|it| (FIRST_VERSION..=VERSION).contains(&it))
+    }
+
     /// Consumes the next chunk, of any length.
     ///
     /// # Errors
     /// [`RestoreError`]. Every later call returns the same error.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+        self.feed_passing(bytes, |_| {})
+    }
+
+    /// As [`Restore::feed`]. A decoder [`for_tables`](Self::for_tables) passes each pair to `pass`, in key order.
+    ///
+    /// # Errors
+    /// As [`Restore::feed`].
+    pub fn feed_passing(
+        &mut self,
+        bytes: &[u8],
+        mut pass: impl FnMut(Record<'_>),
+    ) -> Result<(), RestoreError> {
         if self.failed.is_none() {
-            self.failed = self.take(bytes).err();
+            self.failed = self.take(bytes, &mut pass).err();
         }
         self.failed.clone().map_or(Ok(()), Err)
     }
@@ -129,22 +171,54 @@ impl Restore {
     /// # Errors
     /// [`RestoreError::Incomplete`] if the content is truncated, or the error that [`Restore::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, RestoreError> {
-        match (self.failed, self.next) {
-            (Some(error), _) => Err(error),
-            (None, Expected::End) => {
-                let pairs = self.pairs.finish();
-                if self.ttls.ends.keys().any(|key| pairs.find(key).is_none()) {
-                    return Err(RestoreError::Damaged { at: self.record, what: "TTL of an absent key" });
-                }
-                Ok(StateMachine { pairs: Pairs { ttls: self.ttls, ..pairs }, ..self.machine })
-            }
+        let (at, map) = (self.record, self.without_tables()?);
+        match map.pairs.ttls.ends.keys().all(|key| map.pairs.tree.get(key).is_some()) {
+            true => Ok(map),
+            false => Err(RestoreError::Damaged { at, what: "TTL of an absent key" }),
+        }
+    }
+
+    /// Checks that a content with all pairs has been fed. Returns the position of its last entry.
+    ///
+    /// # Errors
+    /// As [`Restore::finish`].
+    pub fn check_whole(&self) -> Result<Position, RestoreError> {
+        self.check_fed()?;
+        if self.omits_pairs { Err(RestoreError::NeedsTables) } else { Ok(self.head.applied) }
+    }
+
+    fn check_fed(&self) -> Result<(), RestoreError> {
+        match (&self.failed, self.next) {
+            (Some(error), _) => Err(error.clone()),
+            (None, Expected::End) => Ok(()),
             (None, Expected::Version | Expected::Header(_) | Expected::Body(..)) => {
                 Err(RestoreError::Incomplete { at: self.fed })
             }
         }
     }
 
-    fn take(&mut self, mut bytes: &[u8]) -> Result<(), RestoreError> {
+    /// As [`Restore::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first.
+    ///
+    /// # Errors
+    /// As [`Restore::finish`].
+    pub fn finish_on(self, tables: Vec<Table>) -> Result<StateMachine, RestoreError> {
+        let mut map = self.without_tables()?;
+        let (pairs, bytes) = (map.pairs.length as u64, map.pairs.bytes);
+        if pairs.saturating_add(bytes) > tables.iter().map(Table::record_bytes).sum() {
+            return Err(RestoreError::Damaged { at: 1, what: "more pairs than its tables have" });
+        }
+        map.pairs.layers = Some(Layers::above(tables, map.applied.index.0));
+        Ok(map)
+    }
+
+    fn without_tables(self) -> Result<StateMachine, RestoreError> {
+        self.check_fed()?;
+        let pairs = self.pairs.finish();
+        let (length, bytes) = (self.head.pairs as usize, self.data_bytes.unwrap_or(pairs.bytes));
+        Ok(StateMachine { pairs: Pairs { ttls: self.ttls, length, bytes, ..pairs }, ..self.machine })
+    }
+
+    fn take(&mut self, mut bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
         while !bytes.is_empty() {
             let wanted = self.next.length().saturating_sub(self.pending.len());
             if wanted == 0 {
@@ -154,13 +228,13 @@ impl Restore {
             self.fed += here.len() as u64;
             bytes = rest;
             if self.pending.is_empty() && here.len() == wanted {
-                self.advance(here)?;
+                self.advance(here, pass)?;
                 continue;
             }
             self.pending.extend_from_slice(here);
             if here.len() == wanted {
                 let whole = std::mem::take(&mut self.pending);
-                self.advance(&whole)?;
+                self.advance(&whole, pass)?;
                 self.pending = whole;
                 self.pending.clear();
             }
@@ -169,16 +243,20 @@ impl Restore {
     }
 
     /// Processes the expected item, which `bytes` hold completely.
-    fn advance(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn advance(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
         match self.next {
             Expected::Version => self.version(bytes),
             Expected::Header(kind) => self.header(kind, bytes),
             Expected::Body(kind, _) => {
                 match kind {
                     Kind::Head => self.head(bytes)?,
-                    Kind::Pair => self.pair(bytes)?,
+                    Kind::Pair => self.pair(bytes, pass)?,
                     Kind::Session => self.session(bytes)?,
                     Kind::Life => self.ttl(bytes)?,
+                    Kind::Tables => {
+                        self.data_bytes =
+                            Some(Body(bytes).u64().ok_or_else(|| self.damaged("no size of the pairs"))?);
+                    }
                 }
                 self.next = self.following();
                 self.record = self.fed;
@@ -190,7 +268,9 @@ impl Restore {
 
     /// The next record to expect, according to the counts in the head.
     fn following(&self) -> Expected {
-        if self.pairs.length() < self.head.pairs {
+        if self.omits_pairs && self.data_bytes.is_none() {
+            Expected::Header(Kind::Tables)
+        } else if !self.omits_pairs && self.pairs.length() < self.head.pairs {
             Expected::Header(Kind::Pair)
         } else if (self.machine.sessions.len() as u64) < self.head.sessions {
             Expected::Header(Kind::Session)
@@ -203,6 +283,11 @@ impl Restore {
 
     fn version(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         match bytes {
+            [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(RestoreError::NeedsTables),
+            [version] if Self::needs_tables(bytes) => {
+                self.omits_pairs = true;
+                self.version(&[version - WITH_TABLES])
+            }
             [version @ FIRST_VERSION..=VERSION] => {
                 self.version = *version;
                 self.next = Expected::Header(Kind::Head);
@@ -243,14 +328,19 @@ impl Restore {
         Ok(())
     }
 
-    fn pair(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn pair(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
         let pair = take_pair(Body(bytes)).ok_or_else(|| self.damaged("pair shorter than its key"))?;
         let limits = &self.head.limits;
         self.check(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
         self.check(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
         self.check(pair.key > self.pairs.last_key(), "keys out of order")?;
         self.check((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
-        self.pairs.push(pair);
+        if self.is_for_tables {
+            self.pairs.count(pair);
+            pass(Record { part: Part::Pairs, key: pair.key, value: pair.value, version: pair.version });
+        } else {
+            self.pairs.push(pair);
+        }
         Ok(())
     }
 

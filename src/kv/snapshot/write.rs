@@ -6,13 +6,16 @@ use imbl::ordmap;
 use imbl::shared_ptr::DefaultSharedPtr;
 use raftmap_storage::types::Position;
 
-use super::format::{self, Head, put_life, put_session};
+use super::format::{self, Head, StoredPair, WITH_TABLES, put_life, put_session, put_tables};
 use crate::kv::command::{LogTime, SessionId};
+use crate::kv::layers::{Frozen, ReadResult};
 use crate::kv::machine::StateMachine;
+use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
 use crate::kv::store::key::Key;
 use crate::kv::store::page::{PAGE_BYTES, Page};
-use crate::kv::store::tree::IntoPages;
+use crate::kv::store::pairs::Pairs;
+use crate::kv::store::tree::{IntoPages, Tree};
 
 /// A chunk ends with the record that fills it to this many bytes.
 const CHUNK_BYTES: usize = 64 * 1024;
@@ -34,59 +37,113 @@ impl Image {
         self.machine.applied()
     }
 
+    /// Whether its pairs are in tables, so that reading all of them takes long.
+    pub fn has_tables(&self) -> bool {
+        self.machine.has_tables()
+    }
+
+    /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
+    pub fn frozen(&self) -> Option<&Frozen> {
+        self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
+    }
+
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
     pub(crate) fn leased(&self) -> impl Iterator<Item = crate::kv::Leased> {
         self.machine.leased()
     }
 
     /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in lazily built chunks of at most 64 KiB plus
-    /// one record. Equal states give equal chunks.
+    /// one record. Equal states give equal chunks, whatever their layers. With tables, the chunks wait for the disk.
     pub fn chunks(&self) -> Chunks {
         self.clone().into_chunks()
     }
 
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
     pub fn into_chunks(self) -> Chunks {
-        let machine = self.machine;
-        let mut start = vec![machine.version];
-        Head::of(&machine).put(machine.version, &mut start);
-        let (sessions, ttls) = (machine.sessions.table.into_iter(), machine.pairs.ttls.ends.into_iter());
-        Chunks {
-            start,
-            pages: machine.pairs.tree.into_pages(),
-            page: Page::default(),
-            read: 0,
-            sessions,
-            ttls,
-        }
+        let mut start = vec![self.machine.version];
+        Head::of(&self.machine).put(self.machine.version, &mut start);
+        let scan = self.has_tables().then(|| (Box::new(self.machine.pairs.blocking()), Scan::prefix("")));
+        Chunks { scan, ..Chunks::new(start, self.machine) }
+    }
+
+    /// The content of a snapshot whose pairs are in tables.
+    pub fn into_chunks_without_pairs(mut self) -> Chunks {
+        let mut start = vec![WITH_TABLES + self.machine.version];
+        Head::of(&self.machine).put(self.machine.version, &mut start);
+        put_tables(&mut start, self.machine.data_bytes());
+        self.machine.pairs.tree = Tree::default();
+        Chunks::new(start, self.machine)
     }
 
     /// BLAKE3 of the content.
-    pub fn digest(&self) -> [u8; 32] {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn digest(&self) -> ReadResult<[u8; 32]> {
+        self.digest_until(|| false).map(Option::unwrap_or_default)
+    }
+
+    /// As [`digest`](Self::digest). `None`: `is_cancelled` has become true.
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn digest_until(&self, is_cancelled: impl Fn() -> bool) -> ReadResult<Option<[u8; 32]>> {
         let mut hasher = blake3::Hasher::new();
         let (mut chunks, mut chunk) = (self.chunks(), Vec::new());
-        while chunks.fill(&mut chunk) {
+        while chunks.fill(&mut chunk)? {
+            if is_cancelled() {
+                return Ok(None);
+            }
             hasher.update(&chunk);
         }
-        *hasher.finalize().as_bytes()
+        Ok(Some(*hasher.finalize().as_bytes()))
     }
 }
 
-/// The content of an [`Image`], piece by piece.
+/// The content of an [`Image`], piece by piece. A chunk that has failed can be asked for again.
 pub struct Chunks {
-    /// The version and the head, until the first chunk takes them.
+    /// The version and the head, or a chunk that has failed halfway: the start of the next chunk.
     start: Vec<u8>,
     pages: IntoPages,
     page: Page,
     /// The bytes of `page` that are in chunks already.
     read: usize,
+    /// With layers, in place of the pages: the scan for the next pairs, and the rest of its last page.
+    scan: Option<(Box<Pairs>, Scan)>,
+    scanned: std::vec::IntoIter<Pair>,
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
     ttls: ordmap::ConsumingIter<Key, LogTime, DefaultSharedPtr>,
 }
 
 impl Chunks {
+    fn new(start: Vec<u8>, machine: StateMachine) -> Self {
+        let Pairs { tree, layers, ttls, .. } = machine.pairs;
+        Self {
+            start,
+            pages: if layers.is_some() { Tree::default() } else { tree }.into_pages(),
+            page: Page::default(),
+            read: 0,
+            scan: None,
+            scanned: Vec::new().into_iter(),
+            sessions: machine.sessions.table.into_iter(),
+            ttls: ttls.ends.into_iter(),
+        }
+    }
+
+    /// The next pair of a map with layers.
+    fn next_scanned(&mut self) -> ReadResult<Option<Pair>> {
+        if self.scanned.len() == 0
+            && let Some((pairs, scan)) = &self.scan
+        {
+            let page = pairs.scan(scan)?;
+            self.scan = self.scan.take().and_then(|(pairs, scan)| Some((pairs, scan.next(&page)?)));
+            self.scanned = page.pairs.into_iter();
+        }
+        Ok(self.scanned.next())
+    }
+
     /// Appends the next record, or all that are left of a page if they fit; `false` where there is none.
-    fn put_next(&mut self, chunk: &mut Vec<u8>) -> bool {
+    fn put_next(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         if self.read == self.page.records().len()
             && let Some(page) = self.pages.next()
         {
@@ -99,30 +156,33 @@ impl Chunks {
         } else if let Some(pair) = format::Pairs(unread).next() {
             pair.put(chunk);
             self.read += pair.length();
+        } else if let Some(Pair { key, value, version }) = self.next_scanned()? {
+            StoredPair { key: &key, value: &value, version }.put(chunk);
         } else if let Some((id, session)) = self.sessions.next() {
             put_session(chunk, id, &session);
         } else if let Some((key, end)) = self.ttls.next() {
             put_life(chunk, &key, end);
         } else {
-            return false;
+            return Ok(false);
         }
-        true
+        Ok(true)
     }
 
     /// Overwrites `chunk` with the next chunk; `false` if there is none.
-    fn fill(&mut self, chunk: &mut Vec<u8>) -> bool {
+    fn fill(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         chunk.clear();
         chunk.append(&mut self.start);
-        while chunk.len() < CHUNK_BYTES && self.put_next(chunk) {}
-        !chunk.is_empty()
+        while chunk.len() < CHUNK_BYTES && self.put_next(chunk).inspect_err(|_| self.start = chunk.clone())? {
+        }
+        Ok(!chunk.is_empty())
     }
 }
 
 impl Iterator for Chunks {
-    type Item = Vec<u8>;
+    type Item = ReadResult<Vec<u8>>;
 
-    fn next(&mut self) -> Option<Vec<u8>> {
+    fn next(&mut self) -> Option<Self::Item> {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES + PAGE_BYTES);
-        self.fill(&mut chunk).then_some(chunk)
+        self.fill(&mut chunk).map(|is_filled| is_filled.then_some(chunk)).transpose()
     }
 }

@@ -2,6 +2,8 @@
 
 use super::pairs::Pairs;
 use crate::kv::command::Request;
+use crate::kv::encoded::{StepRef, StepVerb};
+use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 use crate::kv::operation::Operation;
 use crate::kv::query::history::Effect;
@@ -10,7 +12,7 @@ use crate::kv::transaction::{Condition, PUSHED_DIGITS};
 use crate::kv::write::{Change, Verb};
 
 /// The overhead of a pair: its header, and its share of a page and of the tree.
-const PAIR_BYTES: u64 = 64;
+pub(in crate::kv) const PAIR_BYTES: u64 = 64;
 /// The overhead of a TTL, in addition to two more copies of its key.
 const TTL_BYTES: u64 = 160;
 /// Digits of the longest number that an addition stores.
@@ -47,16 +49,15 @@ pub enum Conditions {
 
 impl Pairs {
     fn footprint(&self) -> u64 {
-        let ttls = self.ttls.ends.len() as u64 * TTL_BYTES + 2 * self.ttls.key_bytes;
-        self.footprint_without_ttls() + ttls
+        self.footprint_without_ttls() + self.ttls.ends.len() as u64 * TTL_BYTES + 2 * self.ttls.key_bytes
     }
 
     fn footprint_without_ttls(&self) -> u64 {
         self.bytes + self.length as u64 * PAIR_BYTES
     }
 
-    fn footprint_of(&self, key: &[u8]) -> u64 {
-        self.find(key).map_or(0, |pair| (key.len() + pair.value.len()) as u64 + PAIR_BYTES)
+    fn footprint_of(&self, key: &[u8]) -> ReadResult<u64> {
+        Ok(self.find(key)?.map_or(0, |pair| (key.len() + pair.value_length()) as u64 + PAIR_BYTES))
     }
 }
 
@@ -72,9 +73,47 @@ impl Operation<'_> {
             }
         }
     }
+
+    /// Whether it may store a value.
+    pub(crate) fn stores_values(&self) -> bool {
+        match self {
+            Self::Command(change) => change.verb != Verb::Delete,
+            Self::Transaction(transaction) => transaction
+                .steps()
+                .any(|step| !matches!(step.verb, StepVerb::Delete | StepVerb::Clear(_) | StepVerb::Touch)),
+        }
+    }
+
+    /// Whether it has the shape with which a lock joins its queue.
+    pub(crate) fn is_lock(&self) -> bool {
+        let joins = |step: StepRef<'_>| step.verb == StepVerb::Insert && step.value.is_empty();
+        matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
+    }
+
+    /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds.
+    pub(crate) fn appends(&self) -> bool {
+        match self {
+            Self::Command(change) => change.verb == Verb::Append,
+            Self::Transaction(transaction) => transaction.steps().any(|step| step.verb == StepVerb::Append),
+        }
+    }
 }
 
 impl StateMachine {
+    /// The part of the [`footprint`](Self::footprint) that is due to TTLs. They stay in memory, also with tables.
+    pub(crate) fn ttl_bytes(&self) -> u64 {
+        self.pairs.footprint() - self.pairs.footprint_without_ttls()
+    }
+
+    /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
+    pub(crate) fn ttl_growth(&self, operation: Operation<'_>) -> u64 {
+        let Operation::Transaction(transaction) = operation else { return 0 };
+        let with_ttl = transaction.steps().filter(|step| step.life_ms.is_some());
+        let new = with_ttl
+            .filter(|step| step.verb == StepVerb::Insert || !self.pairs.ttls.ends.contains_key(step.key));
+        new.map(|step| TTL_BYTES + 2 * (step.key.len() + PUSHED_DIGITS) as u64).sum()
+    }
+
     /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
     pub fn footprint(&self) -> u64 {
         self.pairs.footprint()
@@ -87,10 +126,14 @@ impl StateMachine {
     }
 
     /// What this request would add if it were applied next.
-    pub fn growth(&self, request: &Request) -> Growth {
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn growth(&self, request: &Request) -> ReadResult<Growth> {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
         let mut observer = |key: &[u8], _: Effect<'_>| changed.push(key.to_vec());
         let mut conditions = Vec::new();
+        trial.layers.iter_mut().for_each(|layers| layers.index = version);
         match request {
             Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
                 let mut change = Change::from(&write.command);
@@ -98,7 +141,7 @@ impl StateMachine {
                     conditions.push(Condition::at(change.key, version));
                     change.verb = Verb::Put;
                 }
-                trial.execute(change, version, &self.limits, &mut observer);
+                trial.execute(change, version, &self.limits, &mut observer)?;
             }
             Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
@@ -106,7 +149,7 @@ impl StateMachine {
                 if steps.check_parts(&self.limits).is_ok() {
                     conditions = std::mem::take(&mut steps.conditions);
                     let _aborted_adds_nothing =
-                        trial.transact(&steps, version, self.log_time, &self.limits, &mut observer);
+                        trial.transact(&steps, version, self.log_time, &self.limits, &mut observer)?;
                 }
             }
             Request::Write { .. }
@@ -117,25 +160,28 @@ impl StateMachine {
         }
         let (mut added, mut freed) = (0, Vec::new());
         for key in &changed {
-            let (before, after) = (self.pairs.footprint_of(key), trial.footprint_of(key));
+            let (before, after) = (self.pairs.footprint_of(key)?, trial.footprint_of(key)?);
             added += after.saturating_sub(before);
             freed.extend((after < before).then(|| key.clone()));
         }
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
-        let conditions = self.state_of(&conditions);
-        Growth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions }
+        let conditions = self.state_of(&conditions)?;
+        Ok(Growth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
     }
 
-    fn state_of(&self, conditions: &[Condition]) -> Conditions {
-        let is_outdated = |condition: &Condition| {
-            matches!(condition, Condition::At { key, version } if (1..=self.applied.index.0).contains(version)
-                && self.pairs.find(key).is_none_or(|pair| pair.version != *version))
-        };
-        match self.pairs.first_unmet(conditions) {
-            None => Conditions::Met,
-            Some(_) if conditions.iter().any(is_outdated) => Conditions::Outdated,
-            Some(_) => Conditions::Unmet,
+    fn state_of(&self, conditions: &[Condition]) -> ReadResult<Conditions> {
+        if self.pairs.first_unmet(conditions)?.is_none() {
+            return Ok(Conditions::Met);
         }
+        for condition in conditions {
+            if let Condition::At { key, version } = condition
+                && (1..=self.applied.index.0).contains(version)
+                && self.pairs.version(key)? != *version
+            {
+                return Ok(Conditions::Outdated);
+            }
+        }
+        Ok(Conditions::Unmet)
     }
 }

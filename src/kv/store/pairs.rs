@@ -1,5 +1,6 @@
 //! The key-value pairs, and the effect of each command on them.
 
+use std::borrow::Cow;
 use std::fmt;
 
 use bytes::Bytes;
@@ -12,6 +13,7 @@ use super::tree::Tree;
 use super::ttl::Ttls;
 use crate::codec::octets;
 use crate::kv::command::{LogTime, Reply};
+use crate::kv::layers::{Found, Layers, ReadResult};
 use crate::kv::limits::Limits;
 use crate::kv::query::history::{Effect, Observer};
 use crate::kv::snapshot::format::StoredPair;
@@ -27,9 +29,12 @@ pub struct Versioned {
     pub version: u64,
 }
 
+/// After a change has failed to read a table, the pairs are in no defined state.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct Pairs {
+    /// All pairs; with `layers`, those that have changed since the last freeze.
     pub(in crate::kv) tree: Tree,
+    pub(in crate::kv) layers: Option<Layers>,
     /// Number of pairs.
     pub(in crate::kv) length: usize,
     /// Bytes of all keys and values.
@@ -39,16 +44,34 @@ pub(in crate::kv) struct Pairs {
 }
 
 impl Pairs {
-    pub(in crate::kv) fn find(&self, key: &[u8]) -> Option<StoredPair<'_>> {
-        self.tree.page(key)?.get(key)
+    #[inline]
+    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<Found<'_>>> {
+        match (self.tree.get(key), &self.layers) {
+            (Some((page, pair)), _) => Ok(Some(Found::InTree(page, pair))),
+            (None, Some(layers)) => layers.find(key),
+            (None, None) => Ok(None),
+        }
     }
 
-    pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<Versioned> {
-        let page = self.tree.page(key)?;
-        // The search and the copy would each wait for their cache misses in turn.
-        std::hint::black_box(page.touch());
-        let found = page.get(key)?;
-        Some(Versioned { value: page.value(found), version: found.version })
+    /// The version of `key`; 0 if it is absent.
+    pub(in crate::kv) fn version(&self, key: &[u8]) -> ReadResult<u64> {
+        Ok(self.find(key)?.map_or(0, |found| found.version()))
+    }
+
+    pub(in crate::kv) fn value(&self, key: &[u8]) -> ReadResult<Option<Cow<'_, [u8]>>> {
+        self.find(key)?.map(|found| found.value()).transpose()
+    }
+
+    pub(in crate::kv) fn get(&self, key: &[u8]) -> ReadResult<Option<Versioned>> {
+        if let Some(page) = self.tree.page(key) {
+            // The search and the copy would each wait for their cache misses in turn.
+            std::hint::black_box(page.touch());
+            if let Some(found) = page.get(key) {
+                return Ok(Some(Versioned { value: page.value(found), version: found.version }));
+            }
+        }
+        let Some(layers) = &self.layers else { return Ok(None) };
+        layers.find(key)?.map(|found| found.versioned()).transpose()
     }
 
     /// Executes one change for the entry at index `version`.
@@ -58,29 +81,29 @@ impl Pairs {
         version: u64,
         limits: &Limits,
         observer: &mut impl Observer,
-    ) -> Reply {
+    ) -> ReadResult<Reply> {
         if let Err(error) = change.check(limits) {
-            return Reply::OutsideLimits(error);
+            return Ok(Reply::OutsideLimits(error));
         }
         let Change { verb, key, value } = change;
-        match verb {
+        Ok(match verb {
             Verb::Put => {
-                self.store(key, value, version, observer);
+                self.store(key, value, version, observer)?;
                 self.let_live(key, None);
                 Reply::Put { version }
             }
-            Verb::Append => self.append(key, value, version, limits, observer),
-            Verb::Delete => Reply::Delete { existed: self.remove(key, observer) },
+            Verb::Append => self.append(key, value, version, limits, observer)?,
+            Verb::Delete => Reply::Delete { existed: self.remove(key, observer)? },
             Verb::CompareAndPut { version: expected } => {
-                let current = self.find(key).map_or(0, |found| found.version);
+                let current = self.version(key)?;
                 if current != expected {
-                    return Reply::Mismatch { current };
+                    return Ok(Reply::Mismatch { current });
                 }
-                self.store(key, value, version, observer);
+                self.store(key, value, version, observer)?;
                 self.let_live(key, None);
                 Reply::Swapped { version }
             }
-        }
+        })
     }
 
     pub(in crate::kv) fn store(
@@ -89,33 +112,47 @@ impl Pairs {
         value: &[u8],
         version: u64,
         observer: &mut impl Observer,
-    ) {
-        self.put(key, value, version);
+    ) -> ReadResult<()> {
+        self.put(key, value, version)?;
         observer(key, Effect::Stored(value));
+        Ok(())
     }
 
     /// Returns whether the key existed.
-    pub(in crate::kv) fn remove(&mut self, key: &[u8], observer: &mut impl Observer) -> bool {
-        let existed = self.delete(key);
+    pub(in crate::kv) fn remove(&mut self, key: &[u8], observer: &mut impl Observer) -> ReadResult<bool> {
+        let existed = self.delete(key)?;
         if existed {
             observer(key, Effect::Removed);
         }
-        existed
+        Ok(existed)
     }
 
-    pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) {
-        self.bytes += value.len() as u64;
-        match self.tree.put(StoredPair { key, value, version }) {
+    pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) -> ReadResult<()> {
+        let pair = StoredPair { key, value, version };
+        let replaced = self.tree.put(pair);
+        self.count(pair, replaced).map(drop)
+    }
+
+    /// Counts a pair that the tree has stored, in place of a value of its own with the length `replaced`. Returns whether the map
+    /// had the key.
+    #[inline]
+    fn count(&mut self, pair: StoredPair<'_>, mut replaced: Option<usize>) -> ReadResult<bool> {
+        if let Some(layers) = &mut self.layers {
+            replaced = layers.stored(pair, replaced)?;
+        }
+        self.bytes += pair.value.len() as u64;
+        match replaced {
             Some(replaced) => self.bytes -= replaced as u64,
             None => {
-                self.bytes += key.len() as u64;
+                self.bytes += pair.key.len() as u64;
                 self.length += 1;
             }
         }
+        Ok(replaced.is_some())
     }
 
-    /// Stores pairs without a TTL, whose keys ascend. New pairs that fill a page go into the tree together.
-    pub(in crate::kv) fn put_ascending(&mut self, pairs: &[(&[u8], &[u8])], version: u64) {
+    /// Stores pairs without a TTL, whose keys ascend. Pairs that are new to the tree and fill a page go into it together.
+    pub(in crate::kv) fn put_ascending(&mut self, pairs: &[(&[u8], &[u8])], version: u64) -> ReadResult<()> {
         let pairs: Vec<_> = pairs.iter().map(|&(key, value)| StoredPair { key, value, version }).collect();
         // `pairs[next..end]` are the next pairs that fit into a page, and have `bytes`.
         let (mut next, mut end, mut bytes) = (0, 0, 0);
@@ -127,15 +164,19 @@ impl Pairs {
             }
             let page = &pairs[next..end];
             if self.tree.put_page(page) {
-                self.length += page.len();
-                self.bytes += page.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum::<u64>();
+                for pair in page {
+                    if self.count(*pair, None)? {
+                        self.let_live(pair.key, None);
+                    }
+                }
                 (next, bytes) = (end, 0);
             } else {
-                self.put(first.key, first.value, version);
+                self.put(first.key, first.value, version)?;
                 self.let_live(first.key, None);
                 (next, bytes) = (next + 1, bytes - first.length());
             }
         }
+        Ok(())
     }
 
     fn append(
@@ -145,24 +186,28 @@ impl Pairs {
         version: u64,
         limits: &Limits,
         observer: &mut impl Observer,
-    ) -> Reply {
-        let head = self.find(key).map_or(&[][..], |found| found.value);
+    ) -> ReadResult<Reply> {
+        let head = self.value(key)?.unwrap_or_default();
         let length = head.len() as u64 + tail.len() as u64;
         if let Err(error) = limits.check_value(length) {
-            return Reply::OutsideLimits(error);
+            return Ok(Reply::OutsideLimits(error));
         }
-        let value = [head, tail].concat();
-        self.store(key, &value, version, observer);
-        Reply::Append { version, length }
+        let value = [&head, tail].concat();
+        self.store(key, &value, version, observer)?;
+        Ok(Reply::Append { version, length })
     }
 
-    pub(in crate::kv) fn delete(&mut self, key: &[u8]) -> bool {
-        let Some(found) = self.find(key) else { return false };
-        self.bytes -= key.len() as u64 + found.value.len() as u64;
+    pub(in crate::kv) fn delete(&mut self, key: &[u8]) -> ReadResult<bool> {
+        let Some(length) = self.find(key)?.map(|found| found.value_length()) else { return Ok(false) };
+        self.bytes -= (key.len() + length) as u64;
         self.length -= 1;
-        self.tree.remove(key);
+        let is_in_tree = self.layers.is_none() || self.tree.get(key).is_some();
+        if is_in_tree {
+            self.tree.remove(key);
+        }
+        self.layers.iter_mut().for_each(|layers| layers.removed(key, is_in_tree.then_some(length)));
         self.let_live(key, None);
-        true
+        Ok(true)
     }
 
     /// Sets the expiry time of an existing key; `None`, the common case, removes its TTL.
@@ -173,13 +218,22 @@ impl Pairs {
     }
 
     /// Removes up to `most` expired pairs.
-    pub(in crate::kv) fn remove_expired(&mut self, now: LogTime, most: usize, observer: &mut impl Observer) {
+    pub(in crate::kv) fn remove_expired(
+        &mut self,
+        now: LogTime,
+        most: usize,
+        observer: &mut impl Observer,
+    ) -> ReadResult<()> {
         for _ in 0..most {
-            let Some((_, key)) = self.ttls.next().filter(|(end, _)| *end <= now).cloned() else { return };
+            let Some((_, key)) = self.ttls.next().filter(|(end, _)| *end <= now).cloned() else { break };
             sometimes!("a key went by itself");
-            self.delete(&key);
+            // The keys of a snapshot's TTLs are not looked up in its tables.
+            if !self.delete(&key)? {
+                self.let_live(&key, None);
+            }
             observer(&key, Effect::Expired);
         }
+        Ok(())
     }
 }
 
@@ -218,6 +272,11 @@ impl Builder {
             self.end_page();
         }
         pair.put(&mut self.filling);
+        self.count(pair);
+    }
+
+    /// As [`Builder::push`], for a pair that goes into a table instead.
+    pub(in crate::kv) fn count(&mut self, pair: StoredPair<'_>) {
         self.pairs.length += 1;
         self.pairs.bytes += (pair.key.len() + pair.value.len()) as u64;
         self.last_key.clear();

@@ -22,6 +22,9 @@ use crate::kv::snapshot::format::StoredPair;
 /// Keys that a prefetch takes down the tree together, at most.
 pub const PREFETCH_KEYS: usize = 16;
 
+/// A pair, and the page that stores it.
+pub(in crate::kv) type Located<'a> = (&'a Page, StoredPair<'a>);
+
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Tree {
     root: Arc<Branch>,
@@ -111,6 +114,31 @@ impl Tree {
     /// The page that would hold `key`.
     pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&Page> {
         self.root.page(key)
+    }
+
+    /// The pair of `key`.
+    #[inline]
+    pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<Located<'_>> {
+        let page = self.page(key)?;
+        Some((page, page.get(key)?))
+    }
+
+    /// The pairs from `start` on.
+    pub(in crate::kv) fn ascending<'a>(&'a self, start: &'a [u8]) -> impl Iterator<Item = Located<'a>> {
+        let pairs = self.pages_from(start).flat_map(|page| page.pairs().map(move |pair| (page, pair)));
+        pairs.skip_while(move |(_, pair)| pair.key < start)
+    }
+
+    /// The pairs below `end`, or all, in descending order.
+    pub(in crate::kv) fn descending<'a>(
+        &'a self,
+        end: Option<&'a [u8]>,
+    ) -> impl Iterator<Item = Located<'a>> {
+        let pairs = self.pages_back_from(end).flat_map(|page| {
+            let pairs: SmallVec<[_; 8]> = page.pairs().map(|pair| (page, pair)).collect();
+            pairs.into_iter().rev()
+        });
+        pairs.skip_while(move |(_, pair)| end.is_some_and(|end| pair.key >= end))
     }
 
     /// Brings the branches and pages of the first [`PREFETCH_KEYS`] keys into the cache, level by level.

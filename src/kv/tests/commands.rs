@@ -112,7 +112,7 @@ fn what_is_stored_shares_no_memory_with_its_entry() {
         let mut entry = Vec::new();
         Proposal { at: LogTime(0), request }.encode_into(&mut entry, &SMALL).unwrap();
         let entry = Bytes::from(entry);
-        log.map.apply(log.next(), Proposal::decode(&entry, &SMALL).unwrap());
+        log.map.apply(log.next(), Proposal::decode(&entry, &SMALL).unwrap()).unwrap();
         // The last handle to a buffer may have it back; one that is pinned stays shared.
         assert!(entry.try_into_mut().is_ok());
     }
@@ -177,10 +177,10 @@ fn an_entry_is_not_applied_twice() {
 fn skipping_moves_only_the_position() {
     let mut log = Log::new(SMALL);
     log.once(put("a", "x"));
-    let (before, digest) = (log.map.clone(), log.map.digest());
+    let (before, digest) = (log.map.clone(), log.map.digest().unwrap());
     log.map.skip(Position::new(4, 2));
     assert_eq!(log.map.applied(), Position::new(4, 2));
     assert_eq!(log.map.log_time(), before.log_time());
-    assert_eq!(log.map.get(b"a"), before.get(b"a"));
-    assert_ne!(log.map.digest(), digest);
+    assert_eq!(log.map.get(b"a").unwrap(), before.get(b"a").unwrap());
+    assert_ne!(log.map.digest().unwrap(), digest);
 }

@@ -105,7 +105,7 @@ fn the_content_has_these_bytes() {
         &[2, 0, 0, 0, 0, 0, 0, 0],          // length
     ];
     assert_eq!(whole(&log.map.image()), expected.concat());
-    let digest: String = log.map.digest().iter().map(|byte| format!("{byte:02x}")).collect();
+    let digest: String = log.map.digest().unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(digest, blake3::hash(&expected.concat()).to_hex().as_str());
 }
 
@@ -129,7 +129,7 @@ fn the_same_state_comes_back_whatever_the_pieces() {
 fn an_empty_map_comes_back() {
     let map = StateMachine::new(Limits::default());
     let restored = restore(&whole(&map.image()), 9).unwrap();
-    assert_eq!((restored.applied(), restored.digest()), (Position::ZERO, map.digest()));
+    assert_eq!((restored.applied(), restored.digest().unwrap()), (Position::ZERO, map.digest().unwrap()));
 }
 
 #[test]
@@ -147,7 +147,7 @@ fn requests_in_flight_are_answered_after_a_restore_as_before() {
         let expected = log.run(1_100, session, numbers, command.clone());
         assert_eq!(restored.run(1_100, session, numbers, command), expected, "{sequence}");
     }
-    assert_eq!(restored.map.digest(), log.map.digest());
+    assert_eq!(restored.map.digest().unwrap(), log.map.digest().unwrap());
 }
 
 /// The expiry queue is worked off lazily, so how far that has got must come along: otherwise the copy would
@@ -165,7 +165,7 @@ fn the_expiry_queue_comes_back_as_it_was() {
         log.apply(at, Request::Tick);
         restored.apply(at, Request::Tick);
         assert_eq!(restored.map.sessions_len(), log.map.sessions_len());
-        assert_eq!(restored.map.digest(), log.map.digest());
+        assert_eq!(restored.map.digest().unwrap(), log.map.digest().unwrap());
     }
     assert_eq!(log.map.sessions_len(), 0);
 }
@@ -175,34 +175,34 @@ fn the_digest_knows_the_state_and_not_the_way_to_it() {
     let mut one = Log::new(SMALL);
     let mut other = Log::new(SMALL);
     let (first, second) = (one.open(0, ALICE), other.open(0, ALICE));
-    assert_eq!(one.map.digest(), other.map.digest());
+    assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
     let keys: Vec<String> = (0..500).map(|number| format!("k{number}")).collect();
     for key in &keys {
-        one.map.pairs.put(key.as_bytes(), b"v", 1);
+        one.map.pairs.put(key.as_bytes(), b"v", 1).unwrap();
     }
     for key in keys.iter().rev() {
-        other.map.pairs.put(key.as_bytes(), b"v", 1);
-        other.map.pairs.put(b"passing", b"v", 1);
+        other.map.pairs.put(key.as_bytes(), b"v", 1).unwrap();
+        other.map.pairs.put(b"passing", b"v", 1).unwrap();
     }
-    assert_ne!(one.map.digest(), other.map.digest());
+    assert_ne!(one.map.digest().unwrap(), other.map.digest().unwrap());
     one.run(0, first, (1, 1), delete("passing"));
     other.run(0, second, (1, 1), delete("passing"));
-    assert_ne!(one.map.digest(), other.map.digest()); // the replies differ: only one of them was there
+    assert_ne!(one.map.digest().unwrap(), other.map.digest().unwrap()); // the replies differ: only one of them was there
     one.run(0, first, (2, 2), put("a", "x"));
     other.run(0, second, (2, 2), put("a", "x"));
-    assert_eq!(one.map.digest(), other.map.digest());
+    assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
 }
 
 #[test]
 fn an_image_stands_still_while_the_map_goes_on() {
     let mut log = varied();
     let image = log.map.image();
-    let (content, digest) = (whole(&image), image.digest());
+    let (content, digest) = (whole(&image), image.digest().unwrap());
     log.run(1_100, SessionId(2), (14, 14), delete("d"));
     log.run(1_100, SessionId(2), (15, 15), put("d", "newer"));
     log.close(1_100, ALICE, SessionId(2));
-    assert_eq!((whole(&image), image.digest()), (content, digest));
-    assert_ne!(log.map.digest(), digest);
+    assert_eq!((whole(&image), image.digest().unwrap()), (content, digest));
+    assert_ne!(log.map.digest().unwrap(), digest);
     assert_eq!(image.applied().index.next().next().next(), log.map.applied().index);
 }
 
@@ -222,13 +222,13 @@ fn chunks_are_bounded_and_made_one_at_a_time() {
     }
     log.once(Command::Put { key: bytes("big"), value: Bytes::from(vec![7; 1024 * 1024]) });
     let image = log.map.image();
-    let lengths: Vec<usize> = image.chunks().map(|chunk| chunk.len()).collect();
+    let lengths: Vec<usize> = image.chunks().map(Result::unwrap).map(|chunk| chunk.len()).collect();
     let (big, rest): (Vec<usize>, Vec<usize>) = lengths.iter().partition(|length| **length > 1024 * 1024);
     assert_eq!(big.len(), 1);
     assert!(big[0] < 64 * 1024 + 1024 * 1024 + 64);
     assert!(rest.iter().all(|length| *length < 64 * 1024 + 10_064), "{lengths:?}");
     assert!(lengths.len() >= 6, "{lengths:?}");
-    assert_eq!(restore(&whole(&image), 4_096).unwrap().digest(), log.map.digest());
+    assert_eq!(restore(&whole(&image), 4_096).unwrap().digest().unwrap(), log.map.digest().unwrap());
 }
 
 #[test]

@@ -184,7 +184,7 @@ fn damaged_proposals_are_refused_or_harmless() {
         if let Ok(proposal) = Proposal::decode(&flipped, &SMALL) {
             let mut log = Log::new(SMALL);
             log.open(0, ALICE);
-            log.map.apply(log.next(), proposal);
+            log.map.apply(log.next(), proposal).unwrap();
         }
     }
 }

@@ -5,6 +5,7 @@ mod commands;
 mod content;
 mod expiry;
 mod formats;
+mod layers;
 mod model;
 mod naive;
 mod pages;
@@ -41,7 +42,7 @@ impl Log {
     }
 
     fn apply(&mut self, at: u64, request: Request) -> Outcome {
-        self.map.apply(self.next(), Proposal { at: LogTime(at), request })
+        self.map.apply(self.next(), Proposal { at: LogTime(at), request }).unwrap()
     }
 
     fn open(&mut self, at: u64, owner: Owner) -> SessionId {
@@ -84,11 +85,11 @@ impl Log {
     }
 
     fn value(&self, key: &str) -> Option<Vec<u8>> {
-        self.map.get(key.as_bytes()).map(|found| found.value.to_vec())
+        self.map.get(key.as_bytes()).unwrap().map(|found| found.value.to_vec())
     }
 
     fn version(&self, key: &str) -> u64 {
-        self.map.get(key.as_bytes()).map_or(0, |found| found.version)
+        self.map.get(key.as_bytes()).unwrap().map_or(0, |found| found.version)
     }
 }
 
@@ -132,7 +133,7 @@ fn refused(reason: SessionError) -> Outcome {
 }
 
 fn whole(image: &Image) -> Vec<u8> {
-    image.chunks().flatten().collect()
+    image.chunks().flat_map(Result::unwrap).collect()
 }
 
 fn restore(content: &[u8], piece: usize) -> Result<StateMachine, RestoreError> {

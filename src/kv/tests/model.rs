@@ -6,20 +6,20 @@ use raftmap_storage::random::SplitMix64;
 use super::naive::Model;
 use super::*;
 
-struct Rng(SplitMix64);
+pub(super) struct Rng(pub(super) SplitMix64);
 
 impl Rng {
     fn next(&mut self) -> u64 {
         self.0.draw()
     }
 
-    fn below(&mut self, bound: u64) -> u64 {
+    pub(super) fn below(&mut self, bound: u64) -> u64 {
         self.next() % bound
     }
 }
 
 /// Requests that are mostly sensible and sometimes not.
-fn request(rng: &mut Rng, model: &Model) -> Request {
+pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
     let owner = if rng.below(8) == 0 { BOB } else { ALICE };
     let session = match rng.below(12) {
         0 => SessionId(rng.below(model.index + 2)),
@@ -141,10 +141,10 @@ fn play(seed: u64, steps: u64) {
         proposal.encode_into(&mut encoded, &limits).unwrap();
         assert_eq!(Proposal::decode(&encoded, &limits).as_ref(), Ok(&proposal));
         let expected = model.apply(&limits, &proposal);
-        let outcome = log.map.apply(log.next(), proposal.clone());
+        let outcome = log.map.apply(log.next(), proposal.clone()).unwrap();
         assert_eq!(outcome, expected, "step {step}: {proposal:?}");
         // One that was never restored still knows which command each reply is for.
-        let remembered = untouched.map.apply(untouched.next(), proposal);
+        let remembered = untouched.map.apply(untouched.next(), proposal).unwrap();
         let refused = remembered == refused(SessionError::NumberTaken)
             && matches!(expected, Outcome::Duplicate { .. } | Outcome::Transacted { .. });
         assert!(remembered == expected || refused, "step {step}: {remembered:?}");
@@ -153,11 +153,11 @@ fn play(seed: u64, steps: u64) {
             log.map = restore(&whole(&log.map.image()), piece).unwrap();
             model.restored();
             model.check(&log.map);
-            assert_eq!(log.map.digest(), untouched.map.digest(), "step {step}");
+            assert_eq!(log.map.digest().unwrap(), untouched.map.digest().unwrap(), "step {step}");
         }
     }
     model.check(&log.map);
-    assert_eq!(log.map.digest(), untouched.map.digest());
+    assert_eq!(log.map.digest().unwrap(), untouched.map.digest().unwrap());
 }
 
 /// `RAFTMAP_SEED=n` plays that seed alone.
@@ -204,6 +204,10 @@ fn no_request_makes_it_panic() {
             };
             log.apply(at, request);
         }
-        assert_eq!(restore(&whole(&log.map.image()), 77).unwrap().digest(), log.map.digest(), "seed {seed}");
+        assert_eq!(
+            restore(&whole(&log.map.image()), 77).unwrap().digest().unwrap(),
+            log.map.digest().unwrap(),
+            "seed {seed}"
+        );
     }
 }

@@ -197,7 +197,8 @@ impl Model {
         assert_eq!(map.len(), self.pairs.len());
         let data: usize = self.pairs.iter().map(|(key, (value, _))| key.len() + value.len()).sum();
         assert_eq!(map.data_bytes(), data as u64);
-        let page = map.scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: PAGE_PAIRS });
+        let page =
+            map.scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: PAGE_PAIRS }).unwrap();
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
         assert_eq!(map.ttls_len(), self.ends.len());

@@ -25,7 +25,7 @@ fn check(pairs: &Pairs, model: &Model) {
 
     let (mut next, mut descending) = (Some(Scan { limit: 37, ..Scan::prefix("") }), Vec::new());
     while let Some(scan) = next {
-        let page = pairs.scan_back(&scan);
+        let page = pairs.scan_back(&scan).unwrap();
         next = scan.next(&page);
         descending.extend(page.pairs.into_iter().map(|pair| pair.key));
     }
@@ -68,15 +68,21 @@ fn play(seed: u64) {
         let shrinks = version / keys == 1;
         let next = model.range(key.clone()..).next().map(|(key, _)| key.clone());
         let from = Keys::Range { start: key.clone().into(), end: None };
-        assert_eq!(pairs.within(&from).next().map(|pair| pair.key), next.as_deref());
+        let first = pairs
+            .scan(&Scan { keys: from, after: None, limit: 1 })
+            .unwrap()
+            .pairs
+            .pop()
+            .map(|pair| pair.key.to_vec());
+        assert_eq!(first.as_ref(), next.as_ref());
         if shrinks {
             key = next.unwrap_or(key);
         }
         pairs.tree.prefetch([&key[..], &[], &[255; 9]].into_iter());
-        let found = pairs.find(&key).map(|pair| (pair.value.to_vec(), pair.version));
+        let found = pairs.tree.get(&key).map(|(_, pair)| (pair.value.to_vec(), pair.version));
         assert_eq!(found.as_ref(), model.get(&key));
         if below(10) < if shrinks { 9 } else { 1 } {
-            assert_eq!(pairs.delete(&key), model.remove(&key).is_some());
+            assert_eq!(pairs.delete(&key).unwrap(), model.remove(&key).is_some());
         } else {
             let length = match below(2_000) {
                 0 => VALUE_BYTES_MAX.into(),
@@ -84,7 +90,7 @@ fn play(seed: u64) {
                 _ => [0, 8, 8, 60, below(1 + long)][below(5) as usize],
             };
             let value = vec![version as u8; length as usize];
-            pairs.put(&key, &value, version);
+            pairs.put(&key, &value, version).unwrap();
             model.insert(key, (value, version));
         }
         if below(keys / 2) == 0 {
@@ -97,9 +103,12 @@ fn play(seed: u64) {
     images.iter().for_each(|(image, then)| check(image, then));
     check(&pairs, &model);
     for (key, (value, version)) in &model {
-        assert_eq!(pairs.get(key), Some(Versioned { value: value.clone().into(), version: *version }));
+        assert_eq!(
+            pairs.get(key).unwrap(),
+            Some(Versioned { value: value.clone().into(), version: *version })
+        );
         let from = Scan { keys: Keys::Prefix(Bytes::new()), after: Some(key.clone().into()), limit: 1 };
-        let next = pairs.scan(&from).pairs.first().map(|pair| pair.key.to_vec());
+        let next = pairs.scan(&from).unwrap().pairs.first().map(|pair| pair.key.to_vec());
         assert_eq!(
             next.as_ref(),
             model.range::<[u8], _>((Bound::Excluded(&key[..]), Bound::Unbounded)).next().map(|(key, _)| key)
@@ -126,12 +135,12 @@ fn pages_hold_what_a_plain_map_holds() {
 fn a_map_that_shrinks_merges_its_pages_and_branches() {
     let size = |pairs: &Pairs| (pairs.tree.pages_from(&[]).count(), pairs.tree.checked_branches());
     let mut full = Pairs::default();
-    (0..5_000_u32).for_each(|number| full.put(&number.to_be_bytes(), &[7; 600], 1));
+    (0..5_000_u32).for_each(|number| full.put(&number.to_be_bytes(), &[7; 600], 1).unwrap());
     let (mut emptied, mut thinned) = (full.clone(), full.clone());
     for number in 0..5_000_u32 {
-        emptied.put(&number.to_be_bytes(), &[], 2);
+        emptied.put(&number.to_be_bytes(), &[], 2).unwrap();
         if number % 200 != 0 {
-            thinned.delete(&number.to_be_bytes());
+            thinned.delete(&number.to_be_bytes()).unwrap();
         }
     }
     assert_eq!(size(&full).0, 5_000);
@@ -143,18 +152,21 @@ fn a_map_that_shrinks_merges_its_pages_and_branches() {
 #[test]
 fn a_long_value_is_shared_with_its_readers() {
     let mut pairs = Pairs::default();
-    pairs.put(b"key", &[7; 2 * PAGE_BYTES], 1);
-    assert_eq!(pairs.get(b"key").unwrap().value.as_ptr(), pairs.find(b"key").unwrap().value.as_ptr());
+    pairs.put(b"key", &[7; 2 * PAGE_BYTES], 1).unwrap();
+    assert_eq!(
+        pairs.get(b"key").unwrap().unwrap().value.as_ptr(),
+        pairs.tree.get(b"key").unwrap().1.value.as_ptr()
+    );
 }
 
 #[test]
 fn what_is_emptied_takes_pairs_again() {
     let mut pairs = Pairs::default();
     for round in 0..3 {
-        (0..2_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1 + round));
+        (0..2_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1 + round).unwrap());
         assert_eq!(pairs.length, 2_000);
         for number in 0..2_000_u32 {
-            assert!(pairs.delete(&number.to_be_bytes()));
+            assert!(pairs.delete(&number.to_be_bytes()).unwrap());
         }
         check(&pairs, &Model::new());
     }
@@ -163,7 +175,7 @@ fn what_is_emptied_takes_pairs_again() {
 #[test]
 fn keys_that_only_rise_fill_their_pages() {
     let mut pairs = Pairs::default();
-    (0..10_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1));
+    (0..10_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1).unwrap());
     let (pages, bytes) = (pairs.tree.pages_from(&[]).count(), 10_000 * (17 + 4 + 50));
     assert!(pages * PAGE_BYTES * 9 / 10 < bytes, "{pages} pages for {bytes} bytes");
 }
@@ -171,9 +183,9 @@ fn keys_that_only_rise_fill_their_pages() {
 #[test]
 fn a_tree_that_is_consumed_gives_all_pages_and_keeps_none_that_it_has_given() {
     let mut pairs = Pairs::default();
-    (0..10_000_u32).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1));
+    (0..10_000_u32).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
     let frozen = pairs.tree.clone();
-    (0..10_000_u32).step_by(100).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1));
+    (0..10_000_u32).step_by(100).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
     let mut consumed = frozen.into_pages();
     for page in pairs.tree.pages_from(&[]) {
         assert_eq!(consumed.next().unwrap().records(), page.records());

@@ -96,8 +96,9 @@ fn compare(
             continue;
         };
         let mut trial = in_place.map.pairs.clone();
-        let plain =
-            trial.transact_in_place(read, step, LogTime(step), &limits, &mut |_: &[u8], _: Effect<'_>| {});
+        let plain = trial
+            .transact_in_place(read, step, LogTime(step), &limits, &mut |_: &[u8], _: Effect<'_>| {})
+            .unwrap();
         taken += u64::from(matches!(plain, Some(Transacted::Done { .. })));
         let (mut ours, mut theirs) = (Vec::new(), Vec::new());
         let change = |key: &[u8], effect: Effect<'_>| match effect {
@@ -105,20 +106,24 @@ fn compare(
             Effect::Removed | Effect::Expired => (key.to_vec(), None),
         };
         let outcome =
-            in_place.map.apply_bytes(position, &bytes, |key, effect| ours.push(change(key, effect)));
+            in_place.map.apply_bytes(position, &bytes, |key, effect| ours.push(change(key, effect))).unwrap();
         let mut observer = |key: &[u8], effect: Effect<'_>| theirs.push(change(key, effect));
-        assert_eq!(outcome, Ok(decoded.map.apply_decoded(position, proposal, &mut observer)), "step {step}");
+        assert_eq!(
+            outcome,
+            decoded.map.apply_decoded(position, proposal, &mut observer).unwrap(),
+            "step {step}"
+        );
         assert_eq!((ours, in_place.map.footprint()), (theirs, decoded.map.footprint()), "step {step}");
         assert!(in_place.map.leased().eq(decoded.map.leased()), "step {step}");
         if step % 200 == 0 {
-            images.push((in_place.map.image(), decoded.map.digest()));
+            images.push((in_place.map.image(), decoded.map.digest().unwrap()));
         }
     }
     assert!(taken > steps / 3, "{taken}");
-    assert!(images.iter().all(|(image, digest)| image.digest() == *digest));
-    assert_eq!(in_place.map.digest(), decoded.map.digest());
-    for pair in decoded.map.pairs.within(&Keys::all()) {
-        assert_eq!(in_place.map.pairs.find(pair.key), Some(pair));
+    assert!(images.iter().all(|(image, digest)| image.digest().unwrap() == *digest));
+    assert_eq!(in_place.map.digest().unwrap(), decoded.map.digest().unwrap());
+    for (_, pair) in decoded.map.pairs.tree.ascending(&[]) {
+        assert_eq!(in_place.map.pairs.tree.get(pair.key).map(|(_, found)| found), Some(pair));
     }
     in_place.map
 }
@@ -126,13 +131,13 @@ fn compare(
 #[test]
 fn ascending_pairs_fill_their_pages_in_a_tree_of_three_levels() {
     let (mut pairs, keys) = (Pairs::default(), Vec::from_iter((0..20_000_u32).map(u32::to_be_bytes)));
-    pairs.put(b"later", b"", 1);
+    pairs.put(b"later", b"", 1).unwrap();
     for chunk in keys.chunks(1_000) {
-        pairs.put_ascending(&Vec::from_iter(chunk.iter().map(|key| (&key[..], &[7; 300][..]))), 2);
+        pairs.put_ascending(&Vec::from_iter(chunk.iter().map(|key| (&key[..], &[7; 300][..]))), 2).unwrap();
     }
     let pages =
         pairs.tree.pages_from(&[]).inspect(|page| assert!(page.records().len() <= PAGE_BYTES)).count();
     assert!(pages < 6_700 && pairs.tree.checked_branches() > 66, "{pages} pages");
-    assert!(keys.iter().all(|key| pairs.find(key).is_some()));
+    assert!(keys.iter().all(|key| pairs.tree.get(key).is_some()));
     assert_eq!(pairs.tree.page(b"later").unwrap().pairs().count(), 1, "it was carried from page to page");
 }

@@ -15,18 +15,18 @@ const LIMITS: ReadSnapshotLimits =
 
 fn map_of(pairs: u64) -> StateMachine {
     let mut map = StateMachine::new(Limits::default());
-    (0..pairs).for_each(|key| map.pairs.put(&key.to_be_bytes(), &[0; 100], 0));
+    (0..pairs).for_each(|key| map.pairs.put(&key.to_be_bytes(), &[0; 100], 0).unwrap());
     map
 }
 
 fn open(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> SnapshotResponse {
-    held.serve(Duration::from_secs(second), map, &SnapshotRequest::Open { token: second }).1
+    held.serve(Duration::from_secs(second), map, &SnapshotRequest::Open { token: second }).unwrap().1
 }
 
 fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool {
     let read =
         SnapshotRequest::Read(ReadSnapshotId { index: Index(0), token }, SnapshotRead::Keys(Vec::new()));
-    held.serve(Duration::ZERO, map, &read).1 != SnapshotResponse::Gone
+    held.serve(Duration::ZERO, map, &read).unwrap().1 != SnapshotResponse::Gone
 }
 
 #[test]
@@ -43,7 +43,7 @@ fn a_hot_key_costs_one_page_and_many_keys_end_the_oldest() {
     let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
     let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
         open(held, &mut map, token);
-        keys.for_each(|key| map.pairs.put(&key.to_be_bytes(), &[1; 100], 2));
+        keys.for_each(|key| map.pairs.put(&key.to_be_bytes(), &[1; 100], 2).unwrap());
         held.keep_within_memory(&mut map);
         [1, 2].map(|token| is_held(held, &mut map, token))
     };
@@ -59,14 +59,16 @@ fn the_memory_that_is_counted_covers_every_page_that_is_kept_alive() {
         let width = map.pairs.tree.pages_from(&[]).next().map_or(1, |page| page.pairs().count() as u64);
         let is_touched = |key: &u64| (key / width).is_multiple_of(2);
         for key in (0..3_000).filter(|key| !is_touched(key) && key % width >= width / 2) {
-            map.pairs.delete(&key.to_be_bytes());
+            map.pairs.delete(&key.to_be_bytes()).unwrap();
         }
         open(&mut held, &mut map, 1);
         let old = map.pairs.tree.clone();
         for key in (0..3_000).filter(|key| is_touched(key) && key % width > 0) {
             match random.draw() % 64 {
-                0 => map.pairs.put(&key.to_be_bytes(), &vec![2; (random.draw() % 1_500) as usize], 2),
-                _ => _ = map.pairs.delete(&key.to_be_bytes()),
+                0 => {
+                    map.pairs.put(&key.to_be_bytes(), &vec![2; (random.draw() % 1_500) as usize], 2).unwrap()
+                }
+                _ => _ = map.pairs.delete(&key.to_be_bytes()).unwrap(),
             }
         }
         let live: BTreeSet<_> = map.pairs.tree.pages_from(&[]).map(|page| page.records().as_ptr()).collect();
@@ -83,7 +85,7 @@ fn other_holders_of_newer_pages_cost_a_read_snapshot_nothing() {
     open(held, &mut map, 1);
     let counted = [1, 2, 3].map(|version| {
         let _image = map.image();
-        map.pairs.put(&7_u64.to_be_bytes(), &[1; 100], version);
+        map.pairs.put(&7_u64.to_be_bytes(), &[1; 100], version).unwrap();
         held.bytes(&map)
     });
     assert!(counted[0] > 0 && counted[2] == counted[0], "{counted:?}");
@@ -94,13 +96,13 @@ fn other_holders_of_newer_pages_cost_a_read_snapshot_nothing() {
 fn a_key_that_comes_and_goes_is_counted_once() {
     for (neighbour_bytes, key) in [(100_000, b"m/a"), (100_000, b"m/z"), (10, b"m/z")] {
         let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
-        map.pairs.put(b"m/m", &vec![7; neighbour_bytes], 0);
+        map.pairs.put(b"m/m", &vec![7; neighbour_bytes], 0).unwrap();
         open(held, &mut map, 1);
         let counted = [1, 2, 3].map(|version| {
             let _before_the_put = map.pairs.tree.clone();
-            map.pairs.put(key, b"1", version);
+            map.pairs.put(key, b"1", version).unwrap();
             let _before_the_delete = map.pairs.tree.clone();
-            map.pairs.delete(key);
+            map.pairs.delete(key).unwrap();
             held.bytes(&map)
         });
         assert!(counted[0] < 20_000 && counted[2] == counted[0], "{neighbour_bytes}: {counted:?}");

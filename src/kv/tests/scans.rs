@@ -26,11 +26,11 @@ fn range(start: &str, end: Option<&str>) -> Keys {
 fn a_scan_finds_its_keys_in_order() {
     let map = filled();
     let check = |keys: Keys, after: Option<&str>, limit: u32, expected: &[&str], more: bool| {
-        let page = map.scan(&Scan { keys, after: after.map(bytes), limit });
+        let page = map.scan(&Scan { keys, after: after.map(bytes), limit }).unwrap();
         assert_eq!((found(&page), page.more), (expected.to_vec(), more));
         for pair in &page.pairs {
             assert_eq!(
-                map.get(&pair.key),
+                map.get(&pair.key).unwrap(),
                 Some(Versioned { value: pair.value.clone(), version: pair.version })
             );
         }
@@ -71,7 +71,7 @@ fn pages_are_bounded_in_bytes_and_each_makes_progress() {
     let mut pages = Vec::new();
     // Bounded, so that a page without progress is a failure and not a test without end.
     while pages.len() < 10 {
-        let page = log.map.scan(&Scan { keys: prefix(""), after, limit: 100 });
+        let page = log.map.scan(&Scan { keys: prefix(""), after, limit: 100 }).unwrap();
         pages.push(found(&page).join(" "));
         after = page.pairs.last().map(|pair| pair.key.clone());
         if !page.more {
@@ -85,12 +85,12 @@ fn pages_are_bounded_in_bytes_and_each_makes_progress() {
 fn pages_are_bounded_in_pairs() {
     let mut map = StateMachine::new(Limits::default());
     for number in 0..u64::from(PAGE_PAIRS) + 1 {
-        map.pairs.put(&number.to_be_bytes(), &[], 1);
+        map.pairs.put(&number.to_be_bytes(), &[], 1).unwrap();
     }
-    let page = map.scan(&Scan { keys: prefix(""), after: None, limit: u32::MAX });
+    let page = map.scan(&Scan { keys: prefix(""), after: None, limit: u32::MAX }).unwrap();
     assert_eq!((page.pairs.len(), page.more), (PAGE_PAIRS as usize, true));
     assert!(crate::codec::encode(&page, SMALL.page_bytes()).is_ok());
     let after = page.pairs.last().map(|pair| pair.key.clone());
-    let rest = map.scan(&Scan { keys: prefix(""), after, limit: u32::MAX });
+    let rest = map.scan(&Scan { keys: prefix(""), after, limit: u32::MAX }).unwrap();
     assert_eq!((rest.pairs.len(), rest.more), (1, false));
 }

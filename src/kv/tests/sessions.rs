@@ -39,9 +39,9 @@ fn another_command_under_an_executed_number_is_refused_and_changes_nothing() {
     }
     assert_eq!(log.run(0, session, (1, 1), append("a", "x")), duplicate(2, reply));
     // Snapshots hold replies without their commands, as they always have.
-    let (digest, content) = (log.map.digest(), whole(&log.map.image()));
+    let (digest, content) = (log.map.digest().unwrap(), whole(&log.map.image()));
     log.map = restore(&content, 100).unwrap();
-    assert_eq!(log.map.digest(), digest);
+    assert_eq!(log.map.digest().unwrap(), digest);
     assert_eq!(log.run(0, session, (1, 1), delete("a")), duplicate(2, reply));
     assert_eq!(log.value("a"), Some(b"x".to_vec()));
 }

@@ -91,7 +91,7 @@ fn pushed_keys_rise_and_clearings_are_counted() {
     let mut log = Log::new(Limits { key_bytes: 32, ..SMALL });
     assert_eq!(log.transact(Transaction::new().push("q/", "one").push("q/", "two")), done(2, 0));
     assert_eq!(log.transact(Transaction::new().push("q/", "three")), done(5, 0));
-    let page = log.map.scan(&Scan::prefix("q/"));
+    let page = log.map.scan(&Scan::prefix("q/")).unwrap();
     let keys: Vec<_> = page.pairs.iter().map(|pair| (&pair.key[..], &pair.value[..])).collect();
     let expected: [(&[u8], &[u8]); 3] = [
         (b"q/0000000000000002000", b"one"),
@@ -196,7 +196,7 @@ fn transactions_have_bounds() {
     let append = Transaction::new().append("long", "").append("long", "");
     assert_eq!(log.transact(append), undone(1, AbortReason::TooLong));
     for number in 0..1_025 {
-        log.map.pairs.put(format!("many/{number}").as_bytes(), b"", 1);
+        log.map.pairs.put(format!("many/{number}").as_bytes(), b"", 1).unwrap();
     }
     let clear = || Transaction::new().clear(Keys::prefix("many/"));
     assert_eq!(log.transact(clear()), undone(0, AbortReason::TooMany));
@@ -240,21 +240,29 @@ fn reads_of_one_state_keep_to_their_conditions_and_bounds() {
     log.once(put("a", "x"));
     let keys = |keys: &[&str]| Wanted::Keys(keys.iter().map(|key| WantedKey(bytes(key))).collect());
     let select = |condition, wanted| Select { conditions: vec![condition], wanted };
-    let found = log.map.select(&select(Condition::at("a", 2), keys(&["b", "a"])), LogTime(0));
-    assert_eq!(found, Selected::Values(vec![None, log.map.get(b"a")]));
-    assert_eq!(log.map.select(&select(Condition::at("a", 1), keys(&["a"])), LogTime(0)), Selected::Unmet);
-    let page = log.map.scan(&Scan::prefix("a"));
+    let found = log.map.select(&select(Condition::at("a", 2), keys(&["b", "a"])), LogTime(0)).unwrap();
+    assert_eq!(found, Selected::Values(vec![None, log.map.get(b"a").unwrap()]));
     assert_eq!(
-        log.map.select(&select(Condition::present("a"), Wanted::Page(Scan::prefix("a"))), LogTime(0)),
+        log.map.select(&select(Condition::at("a", 1), keys(&["a"])), LogTime(0)).unwrap(),
+        Selected::Unmet
+    );
+    let page = log.map.scan(&Scan::prefix("a")).unwrap();
+    assert_eq!(
+        log.map
+            .select(&select(Condition::present("a"), Wanted::Page(Scan::prefix("a"))), LogTime(0))
+            .unwrap(),
         Selected::Page(page)
     );
     log.once(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
     let long = |times| keys(&vec!["long"; times]);
     assert!(matches!(
-        log.map.select(&select(Condition::present("a"), long(2)), LogTime(0)),
+        log.map.select(&select(Condition::present("a"), long(2)), LogTime(0)).unwrap(),
         Selected::Values(_)
     ));
-    assert_eq!(log.map.select(&select(Condition::present("a"), long(3)), LogTime(0)), Selected::TooLong);
+    assert_eq!(
+        log.map.select(&select(Condition::present("a"), long(3)), LogTime(0)).unwrap(),
+        Selected::TooLong
+    );
 }
 
 #[test]
@@ -263,7 +271,7 @@ fn pairs_that_were_stored_together_come_back_from_a_snapshot() {
     let many = (0..1_000).fold(Transaction::new(), |all, number| all.put(format!("{number}"), ""));
     assert_eq!(log.transact(many), done(2, 0));
     let restored = restore(&whole(&log.map.image()), 100).unwrap();
-    assert_eq!((restored.len(), restored.digest()), (1_000, log.map.digest()));
+    assert_eq!((restored.len(), restored.digest().unwrap()), (1_000, log.map.digest().unwrap()));
 }
 
 fn seconds(seconds: u64) -> Duration {
@@ -314,8 +322,8 @@ fn a_snapshot_keeps_lives_and_none_without_its_key() {
     let content = whole(&log.map.image());
     let restored = restore(&content, 7).unwrap();
     assert_eq!(
-        (restored.next_key_expiry(), restored.digest()),
-        (log.map.next_key_expiry(), log.map.digest())
+        (restored.next_key_expiry(), restored.digest().unwrap()),
+        (log.map.next_key_expiry(), log.map.digest().unwrap())
     );
     let mut other = content.clone();
     *other.last_mut().unwrap() = b'c';

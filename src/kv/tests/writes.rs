@@ -130,10 +130,14 @@ fn an_entry_does_what_its_proposal_does() {
         };
         let expected = one.apply(sequence, request.clone());
         let next = other.next();
-        assert_eq!(other.map.apply_bytes(next, &encoded(sequence, request), |_, _| {}), Ok(expected));
+        assert_eq!(other.map.apply_bytes(next, &encoded(sequence, request), |_, _| {}).unwrap(), expected);
     }
-    assert_eq!(one.map.digest(), other.map.digest());
+    assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
     let next = other.next();
     assert!(other.map.apply_bytes(next, &[1, 9], |_, _| {}).is_err());
-    assert_eq!(one.map.digest(), other.map.digest(), "a refused entry has changed something");
+    assert_eq!(
+        one.map.digest().unwrap(),
+        other.map.digest().unwrap(),
+        "a refused entry has changed something"
+    );
 }

@@ -92,6 +92,11 @@ impl<T: Send + 'static> Drop for WorkSender<T> {
 }
 
 impl WorkerEnd {
+    /// An end for which `join` waits. It returns whether a thread has panicked.
+    pub fn new(join: impl FnOnce() -> bool + Send + 'static) -> Self {
+        Self(Box::new(join))
+    }
+
     /// Waits until the sender is dropped and all work is done, then drops what the worker owns. Returns whether it panicked.
     pub fn join(self) -> bool {
         (self.0)()

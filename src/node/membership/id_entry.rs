@@ -52,10 +52,10 @@ mod tests {
         assert_eq!(body, [[1, 1].as_slice(), &[7; 16], &[0]].concat(), "the bytes are a format");
         assert_eq!(cluster_id(&map, &body), Some(id));
         let mut used = StateMachine::new(Limits::default());
-        map.apply(Position::new(1, 1), proposal(id));
+        map.apply(Position::new(1, 1), proposal(id)).unwrap();
         assert_eq!((cluster_id(&map, &body), has_writes(&map)), (None, false));
         let open = Proposal { at: LogTime(0), request: Request::Open { owner: Owner::default() } };
-        used.apply(Position::new(1, 1), open);
+        used.apply(Position::new(1, 1), open).unwrap();
         assert_eq!((cluster_id(&used, &body), has_writes(&used)), (None, true));
     }
 }

@@ -299,6 +299,11 @@ impl Membership {
         admission.log.newest.voters().filter_map(|voter| Some((of(voter)?, voter.id))).min()
     }
 
+    /// The memory that this node may use, as it was last looked up.
+    pub fn memory(&self) -> Option<u64> {
+        self.admission.memory
+    }
+
     fn set_memory(&mut self, memory: Option<u64>, host: &mut impl MembershipEffects) {
         if self.admission.memory != memory {
             self.admission_mut().memory = memory;

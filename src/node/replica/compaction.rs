@@ -27,6 +27,8 @@ pub(super) struct Compaction {
     waiting: Vec<(Asker, Compact)>,
     /// The map's largest size since the last compaction began.
     peak: u64,
+    /// Whether the running compaction also merges all tables.
+    merges: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -36,6 +38,8 @@ enum Stage {
     Rotating,
     /// Until the log has recorded a snapshot that covers this index.
     Snapshotting(Index),
+    /// Until the tables are merged, and those that this has replaced are gone.
+    Merging,
     Purging,
 }
 
@@ -44,7 +48,7 @@ impl Compaction {
     pub(super) fn awaits_snapshot(&self) -> Option<Index> {
         match self.stage {
             Stage::Snapshotting(through) => Some(through),
-            Stage::Idle | Stage::Rotating | Stage::Purging => None,
+            Stage::Idle | Stage::Rotating | Stage::Merging | Stage::Purging => None,
         }
     }
 
@@ -83,12 +87,25 @@ impl Replica {
             Stage::Snapshotting(through) if self.raft.snapshot_index() >= through => {
                 // A deleted segment keeps its space for as long as it is mapped.
                 self.evicted.read_jobs().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
+                self.compaction.stage = Stage::Merging;
+                if self.compaction.merges && self.map.has_tables() {
+                    self.tables.merges.want_all(through);
+                }
+                self.tend_compaction(host);
+            }
+            Stage::Merging if self.has_merged_for_compaction() => {
                 self.compaction.stage = Stage::Purging;
                 host.reclaim(Reclaim::Purge);
             }
             Stage::Snapshotting(through) => self.record_unbounded_snapshot(through),
-            Stage::Rotating | Stage::Purging => {}
+            Stage::Rotating | Stage::Merging | Stage::Purging => {}
         }
+    }
+
+    /// Whether the compaction has nothing more to wait for from the tables.
+    pub(super) fn has_merged_for_compaction(&self) -> bool {
+        let is_busy = || self.tables.merges.wants_all() || self.tables.wants_sweep || self.tables.is_sweeping;
+        self.compaction.stage == Stage::Merging && !(self.compaction.merges && is_busy())
     }
 
     fn maybe_compact(&mut self, host: &mut impl Host) {
@@ -105,6 +122,8 @@ impl Replica {
         } else {
             return;
         };
+        let is_asked = self.compaction.waiting.iter().any(|(_, condition)| *condition == Compact::Always);
+        self.compaction.merges = is_asked || self.has_wasteful_tables();
         self.compaction.served = self.compaction.waiting.drain(..).map(|(asker, _)| asker).collect();
         self.compaction.stage = stage;
         host.reclaim(step);
@@ -116,7 +135,11 @@ impl Replica {
         self.raft.places(disk.places, disk.expects_spare);
         match self.compaction.stage {
             // A snapshot that cannot fit would fill the disk for others.
-            Stage::Rotating if host.free_bytes().is_some_and(|free| free < self.map.data_bytes()) => {
+            Stage::Rotating
+                if host
+                    .free_bytes()
+                    .is_some_and(|free| free < self.map.data_bytes().min(self.map.tree_bytes())) =>
+            {
                 self.compaction.end(&Err(Refusal::NoSpace), host);
             }
             // Even without a new segment, a snapshot frees the older ones.
@@ -129,7 +152,7 @@ impl Replica {
                 };
                 self.compaction.end(&response, host);
             }
-            Stage::Idle | Stage::Snapshotting(_) => {}
+            Stage::Idle | Stage::Snapshotting(_) | Stage::Merging => {}
         }
     }
 
@@ -160,10 +183,18 @@ impl Replica {
             && !self.raft.sends_snapshot()
     }
 
+    /// Whether merges have been cut short, as a program with short runs does.
+    fn has_wasteful_tables(&self) -> bool {
+        self.table_bytes() > 3 * self.map_bytes() + self.tables.sizes.slack_bytes
+    }
+
     /// Whether the deleted pairs, the log or the log's files are out of proportion to the map.
     fn is_wasteful(&self) -> bool {
         let (fair, log) = (2 * self.map_bytes() + WASTE_MIN, self.disk.log_bytes);
         let files = self.disk.disk_bytes.saturating_sub(self.snapshot.bytes());
-        self.compaction.peak > fair || log > fair || files > FILES_TIMES_MAX * (log + WASTE_MIN) + fair
+        self.has_wasteful_tables()
+            || self.compaction.peak > fair
+            || log > fair
+            || files > FILES_TIMES_MAX * (log + WASTE_MIN) + fair
     }
 }

@@ -16,6 +16,7 @@ impl Replica {
     pub fn acts_in(&self) -> u32 {
         let is_quiet = self.held().waiting == 0
             && self.turns.count() == 0
+            && self.backlog.is_empty()
             && self.leaving.is_none()
             && self.cleanup.is_none()
             && !self.membership.is_busy()
@@ -28,13 +29,17 @@ impl Replica {
         let is_at_rest = self.raft.is_at_rest()
             && self.membership.is_at_rest()
             && self.snapshot.is_at_rest()
+            && self.tables.merges.is_at_rest()
             && !self.is_disk_full();
         if !is_at_rest {
             return self.raft.acts_in().min(TOGETHER_MAX);
         }
         let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
         let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
-        let counted = [self.watches.acts_in(), read_snapshots].map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
+        // A reader on another thread does not say when it lets go of a replaced table.
+        let retired = (!self.tables.retired.is_empty()).then_some(SLEEP_TICKS_MAX);
+        let counted =
+            [self.watches.acts_in(), read_snapshots, retired].map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
         counted
             .into_iter()
             .chain([self.clock_sleep().map(ticks)])

@@ -1,7 +1,8 @@
 //! When the map is lent to the in-process client, whose reads then run on their callers' threads.
 //!
 //! A node lends its map once it would serve a stale read. The loan is *linearizable* while ReadIndex would need no message: this
-//! node leads, is a quorum by itself, and has applied an entry of its term and all that is committed. When the terms of a loan no
+//! node leads, is a quorum by itself, and has applied an entry of its term and all that is committed. Without
+//! other members, the entries that wait for the disk do not count: no client has seen them. When the terms of a loan no
 //! longer hold, it is withdrawn before the node sends, writes or acknowledges anything.
 //!
 //! The map is also withdrawn while entries are applied: a write to a shared map copies a page and the branches above it, which
@@ -43,9 +44,14 @@ impl Replica {
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().agrees(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
-            && applied.index == self.raft.commit_index()
+            && (applied.index == self.raft.commit_index() || !self.backlog.is_empty() && self.is_alone())
             && self.membership.not_serving(&self.raft).is_none();
         Some(Terms { applied: applied.index, is_linearizable })
+    }
+
+    /// Whether the applied state is linearizable as it is.
+    pub(super) fn lends_newest(&self) -> bool {
+        self.terms().is_some_and(|terms| terms.is_linearizable)
     }
 
     /// Lends the map if it may be lent, or brings the loan up to date.

@@ -73,6 +73,8 @@ pub struct Waiting {
     starting: Vec<ReadWaiter>,
     /// Reads that can be answered.
     readable: VecDeque<ReadWaiter>,
+    /// Reads that could be answered, and wait for a job that reads tables.
+    cold: VecDeque<ReadWaiter>,
     reads: usize,
     /// Bytes of the queries of all pending reads.
     read_bytes: usize,
@@ -91,6 +93,7 @@ impl Waiting {
             confirmed: BTreeMap::new(),
             starting: Vec::new(),
             readable: VecDeque::new(),
+            cold: VecDeque::new(),
             reads: 0,
             read_bytes: 0,
             max,
@@ -259,11 +262,30 @@ impl Waiting {
     }
 
     /// The next read that can be answered.
-    pub fn next_readable(&mut self) -> Option<ReadWaiter> {
-        let read = self.readable.pop_front()?;
+    pub fn next_readable(&mut self, has_idle_reader: bool) -> Option<ReadWaiter> {
+        let cold = if has_idle_reader { self.cold.pop_front() } else { None };
+        let read = cold.or_else(|| self.readable.pop_front())?;
         self.reads -= 1;
         self.read_bytes -= read.query.memory();
         Some(read)
+    }
+
+    /// Holds a read that the block cache could not serve, until there is an idle reader.
+    pub fn wait_for_reader(&mut self, read: ReadWaiter) {
+        self.count_in(&read);
+        self.cold.push_back(read);
+    }
+
+    /// Whether a read waits for an idle reader.
+    pub fn has_cold(&self) -> bool {
+        !self.cold.is_empty()
+    }
+
+    /// Refuses the reads that wait for entries to be applied.
+    pub fn fail_unapplied_reads(&mut self, refusal: &Refusal, host: &mut impl Host) {
+        let mut reads = std::mem::take(&mut self.starting);
+        reads.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
+        self.refuse_reads(reads, refusal, host);
     }
 
     /// These rounds will never be confirmed here: their reads are refused.
@@ -292,6 +314,7 @@ impl Waiting {
         all.extend(std::mem::take(&mut self.confirmed).into_values().flatten());
         all.extend(std::mem::take(&mut self.starting));
         all.extend(std::mem::take(&mut self.readable));
+        all.extend(std::mem::take(&mut self.cold));
         self.refuse_reads(all, reads, host);
     }
 

@@ -2,17 +2,19 @@
 //!
 //! The leader decides before it proposes, so applying an entry works alike in every version. A quota set by an operator is stored
 //! in the configuration. Otherwise it is derived from the smallest memory that a voter has reported in its latest handshake,
-//! which `PEERS` keeps across restarts.
+//! which `PEERS` keeps across restarts. The quota of a node that is alone follows its disk, if that allows more: its map moves to
+//! tables. So does that of a cluster whose map has outgrown memory already.
 //!
 //! A write that does not grow the map on balance is never refused, and a few others may use the [headroom](super::headroom).
 
 use std::collections::{BTreeSet, VecDeque};
+use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
 use super::Replica;
 use super::headroom::{Headroom, Share};
-use crate::kv::{Conditions, Request};
+use crate::kv::{Conditions, Growth, Request};
 use crate::wire::client::Refusal;
 use crate::wire::quota::{Quota, QuotaSource};
 
@@ -33,7 +35,7 @@ pub fn automatic_quota(memory: u64) -> u64 {
 pub(super) struct Accounting {
     /// The default quota, used if none is set.
     automatic: Option<u64>,
-    /// The memory from which `automatic` follows.
+    /// The memory or the disk from which `automatic` follows.
     smallest: Option<QuotaSource>,
     /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so that quota is doubled.
     was_found_larger: bool,
@@ -41,6 +43,9 @@ pub(super) struct Accounting {
     reservations: VecDeque<(Index, u64)>,
     /// The sum of the bytes in `reservations`.
     reserved: u64,
+    /// With tables: the same for the memory of TTLs, of the entries that add any.
+    ttl_reservations: VecDeque<(Index, u64)>,
+    reserved_for_ttls: u64,
     /// The entries of `reservations` that fit only by an exemption.
     exemptions: VecDeque<(Index, Exemption)>,
     /// The keys that the entries of `exemptions` free. No key is in two of them.
@@ -79,11 +84,26 @@ impl Accounting {
         }
     }
 
+    pub(super) fn reserve_for_ttls(&mut self, index: Index, bytes: u64) {
+        if bytes > 0 {
+            self.ttl_reservations.push_back((index, bytes));
+            self.reserved_for_ttls += bytes;
+        }
+    }
+
+    pub(super) fn reserved_for_ttls(&self) -> u64 {
+        self.reserved_for_ttls
+    }
+
     /// Frees the quota reserved for the entries up to `index`, which are applied or never will be.
     pub(super) fn release(&mut self, index: Index) {
         while let Some((_, bytes)) = self.reservations.front().copied().filter(|(at, _)| *at <= index) {
             self.reservations.pop_front();
             self.reserved -= bytes;
+        }
+        while let Some((_, bytes)) = self.ttl_reservations.front().copied().filter(|(at, _)| *at <= index) {
+            self.ttl_reservations.pop_front();
+            self.reserved_for_ttls -= bytes;
         }
         while let Some((_, exemption)) = self.exemptions.front().filter(|(at, _)| *at <= index) {
             exemption.freed.iter().for_each(|key| _ = self.freed.remove(key));
@@ -103,27 +123,39 @@ impl Replica {
 
     /// Updates the automatic quota from the voters' memory, and warns once when the map has passed 80 % of its quota.
     pub(super) fn tend_quota(&mut self) {
+        self.tables.set_memory(self.membership.memory());
         let (used, smallest) = (self.map.footprint(), self.membership.smallest_memory());
         let automatic = smallest.map(|(memory, _)| automatic_quota(memory));
         self.accounting.smallest = smallest.map(|(memory, node)| match self.private_time {
             Some(_) => QuotaSource::Process { memory },
             None => QuotaSource::Member { id: node.0, memory },
         });
+        let (has_tables, on_disk) =
+            (self.map.has_tables(), self.disk_quota().filter(|_| self.may_have_tables()));
+        let is_alone = self.is_alone();
         let (accounting, is_set) = (&mut self.accounting, self.raft.configuration().quota.is_some());
         if let Some(quota) =
             automatic.filter(|quota| !is_set && !accounting.was_found_larger && used > quota + quota / 8)
         {
             accounting.was_found_larger = true;
-            tracing::warn!(
-                used,
-                quota,
-                "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
+            if !has_tables && on_disk.is_none() {
+                tracing::warn!(
+                    used,
+                    quota,
+                    "the map is larger than the memory allows with a margin, so its quota is doubled: memory may run out under load; \
                  delete keys, or add memory"
-            );
+                );
+            }
         }
         accounting.was_found_larger &= automatic.is_some_and(|quota| used > quota / 5 * 4);
         accounting.automatic =
-            automatic.map(|quota| if accounting.was_found_larger { 2 * quota } else { quota });
+            automatic.map(|quota| if accounting.was_found_larger && !has_tables { 2 * quota } else { quota });
+        let follows_disk = is_alone || has_tables && accounting.was_found_larger;
+        if let Some((quota, source)) =
+            on_disk.filter(|(quota, _)| follows_disk && accounting.automatic.is_some_and(|it| it < *quota))
+        {
+            (accounting.automatic, accounting.smallest) = (Some(quota), Some(source));
+        }
 
         let Quota { limit: Some(quota), set_by: Some(set_by), .. } = self.quota() else { return };
         if self.accounting.limit.replace(quota).is_some_and(|before| quota < before) {
@@ -134,21 +166,16 @@ impl Replica {
                 used,
                 quota,
                 %set_by,
-                "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add memory, or \
+                "the map uses more than 80 % of its quota, at which writes that grow it are refused: delete keys, add to what sets it, or \
                  see `Clerk::set_quota`"
             );
         }
         self.accounting.has_warned &= used > quota / 10 * 7;
     }
 
-    /// Whether this leader may propose a request that adds at most `bound` bytes. The request is needed only near the quota.
-    /// Log time must have been read for its entry.
+    /// The quota, if a request that adds at most `bound` bytes may not fit: it then needs a trial, and [`Self::check_near_quota`].
     #[inline]
-    pub(super) fn check_quota(
-        &mut self,
-        bound: u64,
-        request: impl FnOnce() -> Request,
-    ) -> Result<Option<Exemption>, Refusal> {
+    pub(super) fn quota_in_reach(&self, bound: u64) -> Result<Option<u64>, Refusal> {
         let Some(quota) = self.raft.configuration().quota.or(self.accounting.automatic) else {
             return Ok(None);
         };
@@ -159,14 +186,20 @@ impl Replica {
         if bound == 0 || self.map.footprint() + self.accounting.reserved + inherited + bound <= quota {
             return Ok(None);
         }
-        if has_caught_up { self.check_near_quota(quota, &request()) } else { Err(Refusal::Busy) }
+        if has_caught_up { Ok(Some(quota)) } else { Err(Refusal::Busy) }
     }
 
+    /// Whether this leader may propose a request with this growth. Log time must have been read for its entry.
     #[cold]
-    fn check_near_quota(&mut self, quota: u64, request: &Request) -> Result<Option<Exemption>, Refusal> {
+    pub(super) fn check_near_quota(
+        &mut self,
+        now: Duration,
+        quota: u64,
+        request: &Request,
+        growth: Growth,
+    ) -> Result<Option<Exemption>, Refusal> {
         let is_expiry_due = self.map.next_key_expiry().is_some_and(|end| end <= self.expiry.latest());
-        let (used, growth, accounting) =
-            (self.map.footprint(), self.map.growth(request), &mut self.accounting);
+        let (used, accounting) = (self.map.footprint(), &mut self.accounting);
         let expected = used + accounting.reserved;
         let is_futile = match growth.conditions {
             Conditions::Met => false,
@@ -201,7 +234,11 @@ impl Replica {
         if used + growth.net <= quota || fits(growth.net) || growth.conditions == Conditions::Unmet {
             return wait();
         }
+        let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);
+        if matches!(set_by, QuotaSource::Disk { .. }) {
+            self.check_measured(now)?;
+        }
         sometimes!("a write was refused for the quota");
-        Err(Refusal::AtQuota { used, quota, set_by: self.quota().set_by.unwrap_or(QuotaSource::Setting) })
+        Err(Refusal::AtQuota { used, quota, set_by })
     }
 }

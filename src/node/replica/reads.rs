@@ -7,7 +7,7 @@ use raftmap_storage::types::Index;
 use super::pending::ReadWaiter;
 use super::watches::Source;
 use super::{Asker, ClientId, Host, Replica, Timed};
-use crate::kv::{PAGE_BYTES, PREFETCH_KEYS, SnapshotRequest, Through};
+use crate::kv::{LogTime, PAGE_BYTES, PREFETCH_KEYS, ReadResult, SnapshotRequest, Through};
 use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
@@ -16,6 +16,8 @@ use crate::wire::client::{Answer, Query, Refusal, Response};
 const READS_AT_ONCE: usize = 256;
 /// Cost of a read of a page, which has up to a mebibyte.
 pub(super) const PAGE_COST: usize = 64;
+/// Cost of a read that the block cache could not serve.
+const COLD_COST: usize = 4;
 
 impl Replica {
     pub(super) fn queue_read(&mut self, read: ReadWaiter, host: &mut impl Host) {
@@ -27,6 +29,15 @@ impl Replica {
             return self.waiting.queue_read(read);
         };
         host.reply(read.client, Response { id: read.id, body: Err(refusal) });
+    }
+
+    /// A node without other members has acknowledged, and shown, only what it has applied. So its reads need not wait for the
+    /// entries that wait for the disk.
+    pub(super) fn read_newest(&mut self, read: ReadWaiter, host: &mut impl Host) {
+        match !self.backlog.is_empty() && self.lends_newest() && !self.waiting.is_full_of_reads() {
+            true => self.waiting.read_as_it_is(read),
+            false => self.queue_read(read, host),
+        }
     }
 
     /// Any member that has applied `at_least` serves the read. Otherwise it redirects to the leader, which is faster than waiting
@@ -106,7 +117,10 @@ impl Replica {
             if answered % PREFETCH_KEYS == 0 && self.waiting.readable_keys().nth(1).is_some() {
                 self.map.prefetch_keys(self.waiting.readable_keys());
             }
-            let Some(read) = (cost < READS_AT_ONCE).then(|| self.waiting.next_readable()).flatten() else {
+            let has_idle_reader = self.has_idle_reader();
+            let Some(read) =
+                (cost < READS_AT_ONCE).then(|| self.waiting.next_readable(has_idle_reader)).flatten()
+            else {
                 break;
             };
             cost += self.answer(now, read, host, &mut responses);
@@ -125,47 +139,70 @@ impl Replica {
         }
     }
 
-    /// Adds the response to `responses`, unless it is a watch's. Returns its cost.
+    /// The log time from which the TTLs of a read are measured.
+    pub(super) fn ttl_clock(&self) -> LogTime {
+        if self.soft.role == RoleKind::Leader { self.expiry.latest() } else { self.map.log_time() }
+    }
+
+    /// Adds the response to `responses`, unless it is a watch's or needs the disk. Returns its cost.
     fn answer(
         &mut self,
         now: Duration,
-        ReadWaiter { client, id, query, arrived }: ReadWaiter,
+        read: ReadWaiter,
         host: &mut impl Host,
         responses: &mut Vec<(ClientId, Response)>,
     ) -> usize {
+        let ReadWaiter { client, id, arrived, .. } = read;
+        let query = match read.query {
+            Query::WatchRequest(watch) => {
+                let is_leader = self.soft.role == RoleKind::Leader;
+                let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
+                match self.watches.answer(Asker { client, id }, watch, source, host) {
+                    Ok(cost) => return cost,
+                    Err(watch) => Query::WatchRequest(watch),
+                }
+            }
+            query => match self.query(now, &query) {
+                Ok((cost, answer)) => {
+                    // Readiness checks ask for the length, and would pass for load.
+                    if !matches!(query, Query::Len) {
+                        host.timed(Timed::Read, now.saturating_sub(arrived));
+                    }
+                    responses.push((client, Response { id, body: Ok(answer) }));
+                    return cost;
+                }
+                Err(_) => query,
+            },
+        };
+        self.read_cold(ReadWaiter { client, id, query, arrived }, host);
+        COLD_COST
+    }
+
+    /// The answer to a query from memory and the block cache, and its cost.
+    #[inline]
+    fn query(&mut self, now: Duration, query: &Query) -> ReadResult<(usize, Answer)> {
         let index = self.map.applied().index;
-        // Readiness checks ask for the length, and would pass for load.
-        let reads_keys = !matches!(query, Query::Len);
-        let (cost, answer) = match query {
-            Query::Get { key } => (1, Answer::Got { index, found: self.map.get(&key) }),
-            Query::Scan(scan) => (PAGE_COST, Answer::Page { index, page: self.map.scan(&scan) }),
+        Ok(match query {
+            Query::Get { key } => (1, Answer::Got { index, found: self.map.get(key)? }),
+            Query::Scan(scan) => (PAGE_COST, Answer::Page { index, page: self.map.scan(scan)? }),
             Query::Len => (1, Answer::Len { index, pairs: self.map.len() as u64 }),
             Query::Select(select) => {
-                let leads = self.soft.role == RoleKind::Leader;
-                let selected =
-                    self.map.select(&select, if leads { self.expiry.latest() } else { self.map.log_time() });
+                let selected = self.map.select(select, self.ttl_clock())?;
                 let pages = selected.bytes() * PAGE_COST / PAGE_BYTES as usize;
                 (1 + select.cost() + pages, Answer::Selected { index, selected })
             }
             Query::WatchRequest(watch) => {
-                let is_leader = self.soft.role == RoleKind::Leader;
-                let source = Source { map: &self.map, is_leader, redirect: self.not_leader() };
-                return self.watches.answer(Asker { client, id }, watch, source, host);
+                (PAGE_COST, Answer::WatchResponse(Box::new(self.map.watch(self.watches.history(), watch)?)))
             }
             Query::Entry { watch, skip } => (
                 2 * PAGE_COST,
-                Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), &watch, skip))),
+                Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), watch, *skip))),
             ),
             Query::Snapshot(request) => {
-                let cost = if matches!(*request, SnapshotRequest::Read(..)) { PAGE_COST } else { 1 };
-                let (index, response) = self.read_snapshots.serve(now, &mut self.map, &request);
+                let cost = if matches!(**request, SnapshotRequest::Read(..)) { PAGE_COST } else { 1 };
+                let (index, response) = self.read_snapshots.serve(now, &mut self.map, request)?;
                 (cost, Answer::Snapshot { index, response })
             }
-        };
-        if reads_keys {
-            host.timed(Timed::Read, now.saturating_sub(arrived));
-        }
-        responses.push((client, Response { id, body: Ok(answer) }));
-        cost
+        })
     }
 }

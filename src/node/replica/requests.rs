@@ -60,7 +60,7 @@ impl Replica {
                 let what = format!("{} more than {KEY_BYTES_MAX} bytes", kv::LimitError::KEY_TOO_LONG);
                 return host.reply(client, Response { id, body: Err(Refusal::TooLarge { what }) });
             }
-            Ask::Read(query) => return self.queue_read(read(query), host),
+            Ask::Read(query) => return self.read_newest(read(query), host),
             Ask::ReadAt { at_least, query } => {
                 return self.read_at(at_least, read(query), host);
             }

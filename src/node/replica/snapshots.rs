@@ -22,6 +22,8 @@ pub(super) struct SnapshotState {
     spoiled: Option<SnapshotId>,
     /// The image and its configuration, to be written once all entries in it are durable here.
     taken: Option<(Image, Arc<Configuration>)>,
+    /// The image of the frozen tree, until its table is written. A failed attempt is repeated with it.
+    unflushed: Option<(Image, Arc<Configuration>)>,
     /// A snapshot is being written.
     writing: bool,
     /// Ticks to wait before another try, after a snapshot failed.
@@ -54,6 +56,15 @@ impl SnapshotState {
 
     pub(super) fn no_space(&self) -> bool {
         self.no_space
+    }
+
+    pub(super) fn is_writing(&self) -> bool {
+        self.writing || self.taken.is_some()
+    }
+
+    /// The frozen tree has its table.
+    pub(super) fn flushed(&mut self) {
+        self.unflushed = None;
     }
 
     /// The length of the latest snapshot.
@@ -95,8 +106,12 @@ fn due_at(bound: u64, sends_one: bool) -> u64 {
 }
 
 impl Replica {
-    /// The log's bound, which may have grown with the latest snapshot.
+    /// The log's bound, which may have grown with the latest snapshot. With tables it follows the tree, and there always is one.
     pub(super) fn log_bound(&self) -> Option<u64> {
+        if self.map.has_tables() {
+            let most = self.tables.sizes.log_bytes;
+            return Some(self.config.max_raft_state.map_or(most, |configured| configured.min(most)));
+        }
         let snapshot_bytes = self.snapshot.map_bytes();
         self.config.max_raft_state.map(|configured| self.config.log_growth.bound(configured, snapshot_bytes))
     }
@@ -104,14 +119,13 @@ impl Replica {
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn let_log_follow_map(&mut self) {
         self.snapshot.grown_to = 0;
-        if self.config.log_growth != LogGrowth::Fixed {
-            self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
-        }
+        self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
     fn let_log_follow_growth(&mut self) {
         if self.config.log_growth == LogGrowth::Long
+            && !self.map.has_tables()
             && self.map.pair_records_bytes() > self.snapshot.map_bytes()
         {
             self.snapshot.grown_to = self.map.pair_records_bytes();
@@ -131,7 +145,7 @@ impl Replica {
         self.let_log_follow_growth();
         self.tend_compaction(host);
         if self.snapshot.taken.is_none() && (self.snapshot_due() || self.compaction_needs_snapshot()) {
-            self.snapshot.taken = Some(self.image());
+            self.take_snapshot(host);
         }
         let durable = self.raft.durable();
         let taken = self.snapshot.taken.take_if(|(image, _)| image.applied().index <= durable);
@@ -139,6 +153,22 @@ impl Replica {
             self.snapshot.writing = true;
             host.start(Job::WriteSnapshot { image, configuration });
         }
+    }
+
+    fn take_snapshot(&mut self, host: &mut impl Host) {
+        if self.snapshot.unflushed.is_some() {
+            return self.snapshot.taken.clone_from(&self.snapshot.unflushed);
+        }
+        // A snapshot that is only written again keeps its form.
+        if self.needs_tables() && self.map.applied_index() > self.snapshot.index() {
+            if self.backlog.is_out() || self.waits_for_merges() {
+                return;
+            }
+            self.freeze(host);
+        }
+        self.tables.taken(&self.map);
+        self.snapshot.taken = Some(self.image());
+        self.snapshot.unflushed = self.snapshot.taken.clone().filter(|(image, _)| image.frozen().is_some());
     }
 
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
@@ -150,7 +180,7 @@ impl Replica {
                 && !self.is_disk_full()
                 && bound.is_some_and(|bound| self.raft.raft_state_bytes() < bound)
         };
-        if self.snapshot.writing && has_time() {
+        if self.snapshot.writing && !self.map.has_tables() && has_time() {
             host.pause_snapshot();
         }
     }
@@ -178,6 +208,11 @@ impl Replica {
         if !self.snapshot.awaited_by.is_empty() && self.snapshot.may_begin() {
             return self.fills(self.map.applied().index);
         }
+        if self.needs_tables() {
+            let near = self.log_bound().is_some_and(|bound| self.is_log_near(bound, bound));
+            return self.may_take_snapshot()
+                && (near || self.snapshot.unflushed.is_some() || self.is_table_due());
+        }
         let Some(least) = self.config.max_raft_state else { return false };
         // The bound of a long log is known only once the log is replayed.
         if self.config.log_growth == LogGrowth::Long
@@ -187,19 +222,24 @@ impl Replica {
             return false;
         }
         let bound = self.log_bound().filter(|_| self.has_room_to_grow()).unwrap_or(least);
+        self.is_log_near(bound, least) && self.may_take_snapshot()
+    }
+
+    /// Whether the log nears `bound`, which has grown from `least`.
+    fn is_log_near(&self, bound: u64, least: u64) -> bool {
         let most = self.staggered(due_at(bound, self.raft.sends_snapshot()));
         // On a full disk a snapshot pays as soon as a segment may go.
         let most = if self.raft.no_space() { least / 4 } else { most };
         let frames = self.config.log_bytes_max.saturating_add((bound - least).saturating_mul(2));
         let near = self.raft.raft_state_bytes() >= most || self.disk.log_bytes >= frames;
         // After a snapshot that found no room, keep retrying: nothing else shows that there is room again.
-        let near = near || self.snapshot.no_space;
-        if !self.snapshot.may_begin() || !near {
-            return false;
-        }
+        near || self.snapshot.no_space
+    }
+
+    fn may_take_snapshot(&self) -> bool {
         let latest = self.snapshot.index();
         // Until a written snapshot is recorded in the log, its entries are still here: another snapshot would compact no more.
-        self.map.applied().index > latest && self.raft.snapshot_index() >= latest
+        self.snapshot.may_begin() && self.map.applied().index > latest && self.raft.snapshot_index() >= latest
     }
 
     fn compaction_needs_snapshot(&self) -> bool {
@@ -210,7 +250,7 @@ impl Replica {
     /// Compacts a log without a bound, which ignores snapshots otherwise, if the latest one covers `through`.
     pub(super) fn record_unbounded_snapshot(&mut self, through: Index) {
         let covers = |latest: &SnapshotId| (through..=self.raft.durable()).contains(&latest.position.index);
-        if let (None, Some(latest)) = (self.config.max_raft_state, self.snapshot.latest.filter(covers)) {
+        if let (None, Some(latest)) = (self.log_bound(), self.snapshot.latest.filter(covers)) {
             self.raft.snapshot_published(latest);
         }
     }
@@ -223,7 +263,9 @@ impl Replica {
         self.snapshot.writing = false;
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         // The log can do without the snapshot of a compaction. If it needs one, the next attempt reports the disk as full.
-        let is_needed = self.snapshot.no_space || self.compaction.awaits_snapshot().is_none();
+        let is_needed = self.snapshot.no_space
+            || self.snapshot.unflushed.is_some()
+            || self.compaction.awaits_snapshot().is_none();
         self.snapshot.no_space = no_space && is_needed;
         self.make_room();
         match result {
@@ -242,9 +284,10 @@ impl Replica {
                     return;
                 }
                 self.snapshot.latest = Some(snapshot);
+                self.tables.written();
                 self.let_log_follow_map();
                 // Without a bound the log is never compacted: the snapshot is only for other members to catch up.
-                if self.config.max_raft_state.is_some() {
+                if self.log_bound().is_some() {
                     self.raft.snapshot_published(snapshot);
                 }
             }
@@ -280,6 +323,7 @@ impl Replica {
     }
 
     pub(super) fn snapshot_arrived(&mut self, arrived: Arrived, host: &mut impl Host) {
+        self.tables.arrived(&arrived.map);
         if !self.membership.hears(arrived.from) || self.membership.awaits_confirmation(arrived.from, host) {
             return host.start(Job::Discard { map: arrived.map });
         }
@@ -339,7 +383,10 @@ impl Replica {
             return self.snapshot.awaited_by.push(peer);
         };
         let configuration = self.configuration_at(snapshot.position.index);
-        host.start(Job::SendSnapshot { peer, term: self.soft.term, snapshot, configuration });
+        let tables =
+            self.map.tables().iter().filter(|table| table.name().through <= snapshot.position.index.0);
+        let (term, tables) = (self.soft.term, tables.cloned().collect());
+        host.start(Job::SendSnapshot { peer, term, snapshot, tables, configuration });
     }
 
     pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), StopReason> {
@@ -356,7 +403,9 @@ impl Replica {
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);
         self.let_log_follow_map();
-        self.snapshot.taken = None;
+        (self.snapshot.taken, self.snapshot.unflushed) = (None, None);
+        self.backlog.clear();
+        self.tables.installed(&self.map);
         self.snapshot.no_space = false;
         self.membership.installed(arrived.from, &self.map, &mut self.raft, host);
         self.waiting.lost_through(snapshot.position.index, host);

@@ -11,18 +11,23 @@ use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
 use crate::raft::entry::{self, COMMAND};
 use crate::wire::client::Refusal;
 
+/// The most appends in a span. A span is applied as a whole, and each append may copy a mebibyte from a table into the tree.
+const APPENDS_MAX: usize = 16;
+
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
 #[derive(Debug, Default)]
 pub(super) struct OpenSpan {
     writes: SpanBuilder,
     /// The payload bytes that it may reach.
     room: u64,
+    appends: usize,
 }
 
 impl OpenSpan {
     fn has_room(&self, operation: Operation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
+            && self.appends < APPENDS_MAX
             && entry::span_len(count, self.writes.bytes_with(operation)) as u64 <= self.room
     }
 }
@@ -48,6 +53,7 @@ impl Replica {
             return self.append_alone(write.payload(COMMAND, at).into(), host);
         }
         self.span.writes.push(at, write);
+        self.span.appends += usize::from(write.operation.appends());
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
         Ok(Position { index, term: self.soft.term })
     }
@@ -71,6 +77,7 @@ impl Replica {
             Some((at, write)) => write.payload(COMMAND, at).into(),
         };
         writes.clear();
+        self.span.appends = 0;
         let proposed = self.append_payload(payload);
         debug_assert!(proposed.is_ok(), "the span had room: {proposed:?}");
         if proposed.is_err() {

@@ -17,6 +17,10 @@ pub(super) struct Counts {
     pub(super) span_transactions: u64,
     /// Transactions that were proposed within their turn.
     pub(super) turn_commits: u64,
+    pub(super) tables_written: u64,
+    pub(super) merges: u64,
+    /// Queries that a job has read from tables.
+    pub(super) cold_reads: u64,
     writes: u64,
     write_batches: u64,
     transactions: u64,
@@ -71,7 +75,7 @@ impl Replica {
             durable: raft.durable,
             raft_state_bytes: raft.raft_state_bytes,
             max_raft_state: self.log_bound(),
-            disk_bytes: self.disk.disk_bytes,
+            disk_bytes: self.disk.disk_bytes + self.table_bytes(),
             snapshot: raft.snapshot,
             fsync_p50_us,
             fsync_p99_us,
@@ -125,6 +129,11 @@ impl Replica {
             ("map_lives_now", self.map.ttls_len() as u64),
             ("map_read_snapshots_now", self.read_snapshots.count() as u64),
             ("map_read_snapshot_bytes_now", self.read_snapshots.bytes(&self.map)),
+            ("map_tables_now", self.map.tables().len() as u64),
+            ("map_table_bytes_now", self.table_bytes()),
+            ("map_tables_written", self.counts.tables_written),
+            ("map_table_merges", self.counts.merges),
+            ("map_cold_reads", self.counts.cold_reads),
             ("map_history_since", self.watches.history().since()),
         ];
         let own = own

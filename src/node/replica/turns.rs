@@ -14,10 +14,11 @@ use bytes::Bytes;
 
 pub(super) use self::queue::Turns;
 use self::queue::{HeldWrite, KeySet};
+use super::pending::ReadWaiter;
 use super::{Asker, ClientId, Host, Replica};
 use crate::kv::{Owner, RequestId, Select, Step, Wanted, pushed_under};
 use crate::raft::RoleKind;
-use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
+use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::turn::{OUTRUN_BY, Ticket, TurnRequest};
 
 impl Replica {
@@ -144,9 +145,14 @@ impl Replica {
     pub(super) fn grant_turns(&mut self, now: Duration, host: &mut impl Host) {
         let (index, log_time) = (self.map.applied().index, self.expiry.latest());
         for (asker, keys) in self.turns.grant(now, index) {
-            let selected =
-                self.map.select(&Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) }, log_time);
-            answer(asker, Ok(Answer::Selected { index, selected }), host);
+            let select = Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) };
+            match self.map.select(&select, log_time) {
+                Ok(selected) => answer(asker, Ok(Answer::Selected { index, selected }), host),
+                Err(_) => {
+                    let (Asker { client, id }, query) = (asker, Query::Select(select));
+                    self.read_cold(ReadWaiter { client, id, query, arrived: now }, host);
+                }
+            }
         }
     }
 

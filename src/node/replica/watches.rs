@@ -68,26 +68,26 @@ impl Watches {
         self.history.begin_at(index);
     }
 
-    /// Answers a request, or parks it if there is no change to report. Returns the cost.
+    /// Answers a request, or parks it if there is no change to report. Returns the cost, or the request if its page needs the disk.
     pub(super) fn answer(
         &mut self,
         asker: Asker,
         watch: Box<WatchRequest>,
         source: Source<'_>,
         host: &mut impl Host,
-    ) -> usize {
+    ) -> Result<usize, Box<WatchRequest>> {
         self.history.allow(self.history_bytes);
         if watch.through != Through::Nothing && self.leader_may_know_more(&source, watch.after) {
             tell(asker, Err(source.redirect), host);
-            return 1;
+            return Ok(1);
         }
-        let response = source.map.watch(&self.history, &watch);
+        let Ok(response) = source.map.watch(&self.history, &watch) else { return Err(watch) };
         let cost = cost(&response);
         match watch.wait_ms > 0 && response == WatchResponse::nothing(watch.after..response.index) {
             true => self.park(asker, watch, WAIT_MS_MAX, host),
             false => tell(asker, Ok(response), host),
         }
-        cost
+        Ok(cost)
     }
 
     /// A follower that has restarted or installed a snapshot reports no gap: its leader may still have the history.
@@ -119,7 +119,8 @@ impl Watches {
             return Some(1);
         }
         let asked_after = std::mem::replace(&mut watch.after, quiet_until);
-        let mut response = source.map.watch(&self.history, &watch);
+        // A request that gets a page is never parked.
+        let (mut response, _) = source.map.watch_changes(&self.history, &watch);
         let cost = cost(&response);
         if response.after == quiet_until {
             response.after = asked_after;

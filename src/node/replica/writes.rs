@@ -6,9 +6,9 @@ use bytes::Bytes;
 use raftmap_storage::types::Position;
 
 use super::pending::Origin;
-use super::rounds::Writes;
+use super::rounds::{Queued, Writes};
 use super::{Asker, Host, Replica};
-use crate::kv::{self, LogTime, Proposal, WriteRef};
+use crate::kv::{self, Growth, LogTime, Proposal, WriteBatch, WriteRef};
 use crate::node::membership::{NotServing, id_entry};
 use crate::raft::entry::COMMAND;
 use crate::raft::membership::request::AdminError;
@@ -32,7 +32,7 @@ impl Replica {
                     .unwrap_or_else(|refusal| refuse(queued.origin.asker, refusal, host)),
                 (Ok(at), Writes::Command(..) | Writes::Batch(..)) => {
                     queued.writes().for_each(|(origin, write)| {
-                        self.propose_write(*at, write, origin, host)
+                        self.propose_write((now, *at), write, origin, None, host)
                             .unwrap_or_else(|refusal| refuse(origin.asker, refusal, host))
                     })
                 }
@@ -40,6 +40,31 @@ impl Replica {
         }
         self.propose_span(host);
         self.rounds.began(now, self.raft.last_index());
+    }
+
+    /// Proposes a write whose trial against the quota has waited for the disk. The trial may be a few entries old.
+    pub(super) fn propose_tried(
+        &mut self,
+        now: Duration,
+        origin: Origin,
+        request: kv::Request,
+        growth: Growth,
+        host: &mut impl Host,
+    ) {
+        self.follow_clocks(now, host);
+        let _reopened_by_the_client_otherwise = self.renew_sessions(now);
+        let writes = match request {
+            kv::Request::Write { owner, write } => Writes::Command(owner, write),
+            kv::Request::Transact { owner, transact } => Writes::Batch(owner, WriteBatch::of_one(&transact)),
+            kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
+        };
+        let (queued, at) =
+            (Queued { origin, writes }, self.check_leadership().map(|()| self.expiry.stamp(now)));
+        if let Some((origin, write)) = queued.writes().next() {
+            at.and_then(|at| self.propose_write((now, at), write, origin, Some(growth), host))
+                .unwrap_or_else(|refusal| refuse(origin.asker, refusal, host));
+        }
+        self.propose_span(host);
     }
 
     fn check_leadership(&self) -> Result<(), Refusal> {
@@ -58,12 +83,15 @@ impl Replica {
 
     /// Whether this node is asked to stop, and no other could tell the outcome of its writes.
     fn is_leaving_alone(&self) -> bool {
-        self.leaving.is_some() && self.raft.configuration().named().count() == 1
+        self.leaving.is_some() && self.is_alone()
     }
 
     /// Whether a node that stops must first answer writes that are in its log. On a full disk they might wait for ever.
     pub(super) fn has_last_writes(&self) -> bool {
-        self.is_leaving_alone() && self.waiting.writes() > 0 && !self.raft.no_space()
+        self.is_leaving_alone()
+            && self.waiting.writes() > 0
+            && !self.raft.no_space()
+            && !self.waits_for_space()
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.
@@ -82,9 +110,10 @@ impl Replica {
     /// Proposes one command or transaction. Every write of a client passes here, whether it came alone or in a batch.
     fn propose_write(
         &mut self,
-        at: LogTime,
+        (now, at): (Duration, LogTime),
         write: WriteRef<'_>,
         origin: Origin,
+        tried: Option<Growth>,
         host: &mut impl Host,
     ) -> Result<(), Refusal> {
         let WriteRef { owner, id, operation } = write;
@@ -112,10 +141,19 @@ impl Replica {
             return Ok(());
         }
         self.check_room()?;
+        let ttl_growth = if self.map.has_tables() { self.check_table_space(now, operation)? } else { 0 };
         let growth = operation.growth_bound();
-        let exemption = self.check_quota(growth, || write.into())?;
+        let mut exemption = None;
+        if let Some(quota) = self.quota_in_reach(growth)? {
+            let request = write.into();
+            let Ok(growth) = tried.map_or_else(|| self.map.growth(&request), Ok) else {
+                return self.try_cold(origin, request, host);
+            };
+            exemption = self.check_near_quota(now, quota, &request, growth)?;
+        }
         let position = self.append_write(at, write, host)?;
         self.accounting.reserve(position.index, growth, exemption);
+        self.accounting.reserve_for_ttls(position.index, ttl_growth);
         self.waiting.write(position, retry_id, origin);
         self.stages.proposed(origin.arrived);
         Ok(())

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use raftmap_storage::types::ClusterId;
 
 use super::jobs::configuration_bytes;
-use crate::kv::{Chunks, Image};
+use crate::kv::{Chunks, Image, ReadResult};
 use crate::node::host::Asker;
 use crate::node::replica::ClientId;
 use crate::node::shared::Shared;
@@ -52,7 +52,8 @@ impl Images {
     pub fn hold(&mut self, asker: Asker, image: Image, configuration: &Configuration) {
         let clients = &self.shared.clients;
         self.held.retain(|_, held| !held.thread.is_finished() && clients.has(held.client));
-        let body = match self.held.len() < IMAGES_MAX {
+        // An image with tables also keeps two trees, and the tables that merges replace meanwhile.
+        let body = match self.held.len() < if image.has_tables() { 1 } else { IMAGES_MAX } {
             true => self.start(asker.client, image, configuration),
             false => Err(Refusal::Busy),
         };
@@ -98,7 +99,9 @@ fn give_out(holder: ClientId, image: Image, wanted: &Receiver<(Asker, u64)>, sha
     while shared.clients.has(holder) && asked.elapsed() < parts.timeout() {
         match wanted.recv_timeout(LOOK) {
             Ok((Asker { client, id }, offset)) => {
-                shared.clients.reply(client, Response { id, body: parts.at(offset) });
+                let body =
+                    parts.at(offset).unwrap_or_else(|error| Err(super::jobs::refusal_for(&error, shared)));
+                shared.clients.reply(client, Response { id, body });
                 asked = Instant::now();
             }
             Err(RecvTimeoutError::Timeout) => {}
@@ -113,44 +116,42 @@ struct Parts {
     offset: u64,
     latest: Bytes,
     last: bool,
+    /// The start of the next part, if a table has failed within it.
+    unfinished: Vec<u8>,
 }
 
 impl Parts {
     fn new(chunks: Chunks) -> Self {
-        Self { chunks, offset: 0, latest: Bytes::new(), last: false }
+        Self { chunks, offset: 0, latest: Bytes::new(), last: false, unfinished: Vec::new() }
     }
 
     fn timeout(&self) -> Duration {
         if self.last { SILENCE_AT_END_MAX } else { SILENCE_MAX }
     }
 
-    fn at(&mut self, offset: u64) -> Result<Answer, Refusal> {
+    fn at(&mut self, offset: u64) -> ReadResult<Result<Answer, Refusal>> {
         if offset == self.offset + self.latest.len() as u64 && !self.last {
-            self.offset = offset;
-            self.latest = self.next();
+            (self.latest, self.offset) = (self.next()?, offset);
         }
         if offset != self.offset {
             let what = format!(
                 "parts must be requested in order: got offset {offset}, the current part is at {}",
                 self.offset
             );
-            return Err(Refusal::BadRequest { what });
+            return Ok(Err(Refusal::BadRequest { what }));
         }
-        Ok(Answer::Part { bytes: self.latest.clone(), last: self.last })
+        Ok(Ok(Answer::Part { bytes: self.latest.clone(), last: self.last }))
     }
 
-    fn next(&mut self) -> Bytes {
-        let mut part = Vec::with_capacity(PART_BYTES);
-        while part.len() < PART_BYTES {
-            match self.chunks.next() {
-                Some(mut chunk) => part.append(&mut chunk),
-                None => {
-                    self.last = true;
-                    break;
-                }
+    fn next(&mut self) -> ReadResult<Bytes> {
+        self.unfinished.reserve(PART_BYTES);
+        while self.unfinished.len() < PART_BYTES && !self.last {
+            match self.chunks.next().transpose()? {
+                Some(mut chunk) => self.unfinished.append(&mut chunk),
+                None => self.last = true,
             }
         }
-        part.into()
+        Ok(std::mem::take(&mut self.unfinished).into())
     }
 }
 
@@ -168,8 +169,9 @@ mod tests {
     fn map() -> StateMachine {
         let mut map = StateMachine::new(Limits::default());
         let (owner, session) = (Owner::default(), SessionId(1));
-        let mut apply =
-            |index, request| map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request });
+        let mut apply = |index, request| {
+            map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap()
+        };
         apply(1, Request::Open { owner });
         for sequence in 1..=40 {
             let command = Command::Put { key: vec![sequence as u8].into(), value: vec![7; 100_000].into() };
@@ -186,17 +188,17 @@ mod tests {
         let mut content = Vec::new();
         loop {
             let offset = content.len() as u64;
-            let part = parts.at(offset);
-            assert_eq!(parts.at(offset), part, "its answer was lost");
+            let part = parts.at(offset).unwrap();
+            assert_eq!(parts.at(offset).unwrap(), part, "its answer was lost");
             let Ok(Answer::Part { bytes, last }) = part else { panic!("{part:?}") };
             assert!(bytes.len() < 2 * PART_BYTES + 100_000);
             content.extend_from_slice(&bytes);
             if last {
                 break;
             }
-            assert!(parts.at(offset + 1).is_err(), "{offset}");
+            assert!(parts.at(offset + 1).unwrap().is_err(), "{offset}");
         }
-        assert_eq!(content, image.chunks().flatten().collect::<Vec<_>>());
+        assert_eq!(content, image.chunks().flat_map(Result::unwrap).collect::<Vec<_>>());
         assert!(content.len() > 3 * PART_BYTES);
     }
 

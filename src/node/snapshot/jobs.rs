@@ -13,12 +13,14 @@ use raftmap_net::Peers;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name};
+use raftmap_storage::table::{Table, TableDir, TableError};
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::backup::Images;
 use super::load::Building;
 use super::pace::{Pace, PauseRequest};
-use crate::kv::{Image, RestoreError, StateMachine};
+use super::tables;
+use crate::kv::{Chunks, Image, RestoreError, StateMachine};
 use crate::node::format;
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::peers;
@@ -29,6 +31,9 @@ use crate::node::membership::files::StateFile;
 use crate::node::replica::{Input, Job};
 use crate::node::shared::{CloseOnDrop, Shared, lock};
 use crate::node::stop::{StopReason, chain};
+use crate::node::tables::jobs::{Runner, TableEvent, TableJob, stop_reason, stops_node};
+use crate::node::tables::threads::TableThreads;
+use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
@@ -52,6 +57,10 @@ pub struct Jobs<F: Fs> {
     pub guard: DirGuard<F>,
     /// The small files beside the log.
     pub files: StateFiles<F>,
+    /// The tables of a map that outgrows memory.
+    pub tables: Arc<TableDir<F>>,
+    /// See [`TableSizes::readers`](crate::node::tables::sizes::TableSizes).
+    pub readers: usize,
 }
 
 /// A job for the second thread.
@@ -74,6 +83,8 @@ pub struct JobSender {
     digests: Arc<AtomicUsize>,
     images: Images,
     pause: PauseRequest,
+    /// Starts the jobs that have threads of their own.
+    on_tables: Box<dyn Fn(Job) + Send>,
 }
 
 impl JobSender {
@@ -85,15 +96,25 @@ impl JobSender {
             }
             Job::GivePart { asker, image, offset } => return self.images.part(asker, image, offset),
             Job::ReadEvicted(read_job) => return self.read_jobs.send(Short::ReadJob(read_job)),
-            Job::Digest { client, id, .. } if self.digests.load(Ordering::Relaxed) >= DIGESTS_MAX => {
+            // One with tables keeps two trees for as long as it takes to read the whole map.
+            Job::Digest { client, id, ref image }
+                if self.digests.load(Ordering::Relaxed)
+                    >= if image.has_tables() { 1 } else { DIGESTS_MAX } =>
+            {
                 return self.shared.clients.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
             Job::Digest { .. } => {
                 self.digests.fetch_add(1, Ordering::Relaxed);
             }
-            Job::WriteSnapshot { .. } | Job::SendSnapshot { .. } | Job::Discard { .. } => {}
+            Job::WriteSnapshot { .. } | Job::SendSnapshot { .. } | Job::Discard { .. } | Job::Tables(_) => {}
         }
-        self.jobs.send(job);
+        // The next table must not wait behind a job that reads all others.
+        let reads_tables = match &job {
+            Job::Digest { image, .. } => image.has_tables(),
+            Job::SendSnapshot { tables, .. } => !tables.is_empty(),
+            job => matches!(job, Job::Tables(_)),
+        };
+        if reads_tables { (self.on_tables)(job) } else { self.jobs.send(job) }
     }
 
     /// Lets the snapshot that is being written pause once, unless a digest waits behind it.
@@ -117,49 +138,119 @@ impl JobSender {
 }
 
 impl<F: Fs> Jobs<F> {
-    /// Starts the two workers. They end when the sender is dropped.
-    pub fn start(self, threading: Threading) -> std::io::Result<(JobSender, [WorkerEnd; 2])> {
+    /// Starts the two workers, which end when the sender is dropped. The threads for tables come on demand.
+    pub fn start(self, threading: Threading) -> std::io::Result<(JobSender, [WorkerEnd; 3])> {
         let (shared, unwritten) = (self.shared.clone(), Unwritten::default());
         let (read_jobs, reader) = start_reader(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = Images::new(shared.clone(), self.cluster);
         let (digests, pause) = (Arc::<AtomicUsize>::default(), PauseRequest::default());
-        let (close, waiting, asked) = (CloseOnDrop(shared.clone()), digests.clone(), pause.clone());
+        let threads = TableThreads::new(shared.clone(), self.readers);
+        let running = Arc::new(Running {
+            threads: threads.clone(),
+            digests: digests.clone(),
+            pause: pause.clone(),
+            jobs: self,
+        });
+        // The sender may outlive the node, and must not keep its directory locked.
+        let (close, weak) = (CloseOnDrop(shared.clone()), Arc::downgrade(&running));
         let (jobs, writer) = worker::start("raftmap-jobs", threading, move |job| {
             let _owned = &close;
-            if matches!(job, Job::Digest { .. }) {
-                waiting.fetch_sub(1, Ordering::Relaxed);
-            }
-            self.run(job, &asked);
+            running.run(job);
         })?;
-        Ok((JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause }, [writer, reader]))
+        let on_tables = Box::new(move |job| {
+            weak.upgrade().into_iter().zip([job]).for_each(|(it, job)| it.start_on_tables(job))
+        });
+        let ends = [WorkerEnd::new(move || threads.join()), writer, reader];
+        Ok((JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause, on_tables }, ends))
+    }
+}
+
+/// What the threads of the jobs share.
+struct Running<F: Fs> {
+    jobs: Jobs<F>,
+    threads: TableThreads,
+    digests: Arc<AtomicUsize>,
+    pause: PauseRequest,
+}
+
+impl<F: Fs> Running<F> {
+    fn start_on_tables(self: Arc<Self>, job: Job) {
+        match job {
+            Job::Tables(job) => self.threads.start(job, &self.jobs.tables),
+            job => self.threads.clone().start_long(move || {
+                self.run(job);
+                None
+            }),
+        }
     }
 
-    fn run(&self, job: Job, pause: &PauseRequest) {
+    fn run(&self, job: Job) {
+        let Jobs { fs, dir, cluster, shared, guard, files, tables, .. } = &self.jobs;
         match job {
             Job::WriteSnapshot { image, configuration } => {
-                self.files.store_leased(&image);
-                let mut pace = Pace::new(pause, Instant::now());
+                files.store_leased(&image);
+                let mut pace = Pace::new(&self.pause, Instant::now());
                 let wrote = |bytes| std::thread::sleep(pace.wrote(bytes, Instant::now()));
-                let (fs, guard) = (&self.fs, Some(&self.guard));
-                let result = write_paced(fs, &self.dir, self.cluster, image, &configuration, guard, wrote);
-                let _stopping = self.shared.inbox.push(Lane::Own, written(result));
+                let report = |input| _ = shared.inbox.push(Lane::Own, input);
+                write_own(
+                    Target { fs, dir, cluster: *cluster, guard: Some(guard) },
+                    tables,
+                    (image, &configuration),
+                    wrote,
+                    report,
+                );
             }
-            Job::SendSnapshot { peer, term, snapshot, configuration } => {
-                let announcement = Announcement { term, snapshot, membership: configuration.membership() };
-                if let Some(peers) = &self.peers {
-                    peers::send_snapshot(&self.fs, &self.dir, peers, &self.shared, peer, announcement);
-                }
+            Job::SendSnapshot { peer, term, snapshot, tables, configuration } => {
+                self.send(
+                    peer,
+                    Announcement { term, snapshot, membership: configuration.membership() },
+                    tables,
+                );
             }
             Job::Discard { map } => drop(map),
-            Job::ReadEvicted(read_job) => run_read_job(read_job, &self.shared.inbox),
+            Job::ReadEvicted(read_job) => run_read_job(read_job, &shared.inbox),
+            Job::Tables(job) => {
+                _ = TableJob::run(job, tables, &self.threads).map(|it| shared.inbox.push(Lane::Own, it))
+            }
             // Each image has a thread of its own.
             Job::HoldImage { .. } | Job::GivePart { .. } => {}
             Job::Digest { client, id, image } => {
-                let answer = Answer::Digest { applied: image.applied().index, digest: image.digest() };
-                self.shared.clients.reply(client, Response { id, body: Ok(answer) });
+                let (applied, digest) =
+                    (image.applied().index, image.digest_until(|| self.threads.is_cancelled()));
+                let body = match digest {
+                    Ok(digest) => {
+                        digest.map(|digest| Answer::Digest { applied, digest }).ok_or(Refusal::Stopping)
+                    }
+                    Err(error) => Err(refusal_for(&error, shared)),
+                };
+                drop(image);
+                self.digests.fetch_sub(1, Ordering::Relaxed);
+                shared.clients.reply(client, Response { id, body });
             }
         }
     }
+
+    fn send(&self, peer: Incarnation, announcement: Announcement, tables: Vec<Table>) {
+        let Jobs { fs, dir, shared, peers: Some(peers), .. } = &self.jobs else { return };
+        let whole = |own| match tables::whole((fs, dir), own, tables, || self.threads.is_cancelled()) {
+            Ok(whole) => whole.ok_or_else(|| "the node stops".to_owned()),
+            Err(LoadError::File(error)) if stops_node(&error) => {
+                shared.stop_for(stop_reason(&error));
+                Err(chain(&error))
+            }
+            Err(error) => Err(chain(&error)),
+        };
+        peers::send_snapshot((fs, dir), peers, shared, peer, announcement, whole);
+    }
+}
+
+/// The response to a request that could not read the whole map. Damage stops the node.
+pub(super) fn refusal_for(error: &TableError, shared: &Shared) -> Refusal {
+    if !error.is_damage() {
+        return Refusal::Busy;
+    }
+    shared.stop_for(stop_reason(error));
+    Refusal::Stopping
 }
 
 fn start_reader<F: Fs>(
@@ -187,7 +278,19 @@ fn run_read_job(read_job: ReadJob, inbox: &Inbox) {
     }
 }
 
-/// Writes and publishes a snapshot of `image`. With a guard, only in the directory that the guard holds.
+/// Where a snapshot is written.
+pub struct Target<'a, F: Fs> {
+    /// The disk.
+    pub fs: &'a F,
+    /// The directory.
+    pub dir: &'a Path,
+    /// The cluster that the snapshot belongs to.
+    pub cluster: ClusterId,
+    /// If given, the snapshot is published only in the directory that it holds.
+    pub guard: Option<&'a DirGuard<F>>,
+}
+
+/// Writes and publishes a snapshot with all pairs of `image`. With a guard, only in the directory that the guard holds.
 ///
 /// # Errors
 /// See [`SnapshotError`]; the snapshot does not count then.
@@ -199,20 +302,33 @@ pub fn write<F: Fs>(
     configuration: &Configuration,
     guard: Option<&DirGuard<F>>,
 ) -> Result<SnapshotId, SnapshotError> {
-    write_paced(fs, dir, cluster, image.clone(), configuration, guard, drop)
+    write_chunks(Target { fs, dir, cluster, guard }, (image.applied(), configuration), image.chunks(), drop)
 }
 
-/// As [`write()`], and calls `wrote` with the length of each chunk.
-fn write_paced<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    cluster: ClusterId,
-    image: Image,
-    configuration: &Configuration,
-    guard: Option<&DirGuard<F>>,
+/// Carries out [`Job::WriteSnapshot`], and passes its results to `report`. Calls `wrote` with the length of each chunk.
+pub fn write_own<F: Fs>(
+    target: Target<'_, F>,
+    tables: &TableDir<F>,
+    (image, configuration): (Image, &Configuration),
+    wrote: impl FnMut(usize),
+    mut report: impl FnMut(Input),
+) {
+    let (position, flushed) = (image.applied(), image.frozen().map(|frozen| tables::flush(tables, frozen)));
+    let chunks = if image.has_tables() { image.into_chunks_without_pairs() } else { image.into_chunks() };
+    match flushed {
+        Some(Err(error)) => return report(written(Err(error))),
+        Some(Ok(table)) => report(Input::Tables(TableEvent::Flushed(table))),
+        None => {}
+    }
+    report(written(write_chunks(target, (position, configuration), chunks, wrote)));
+}
+
+fn write_chunks<F: Fs>(
+    Target { fs, dir, cluster, guard }: Target<'_, F>,
+    (position, configuration): (Position, &Configuration),
+    chunks: Chunks,
     mut wrote: impl FnMut(usize),
 ) -> Result<SnapshotId, SnapshotError> {
-    let position = image.applied();
     let header = Header { position, cluster, membership: configuration.membership() };
     let bytes = configuration_bytes(configuration).map_err(|_| SnapshotError::Unsupported {
         path: dir.join(file_name(position)),
@@ -223,7 +339,8 @@ fn write_paced<F: Fs>(
     if let Some(guard) = guard {
         writer = writer.guarded(guard.clone());
     }
-    for chunk in image.into_chunks() {
+    for chunk in chunks {
+        let chunk = chunk?;
         writer.write(&chunk)?;
         wrote(chunk.len());
     }
@@ -312,20 +429,6 @@ pub(in crate::node) fn as_named(map: StateMachine, reader: &Reader) -> Result<St
     }
 }
 
-/// Loads the configuration and the map of a snapshot that was verified when its directory was opened, or when it was published.
-///
-/// # Errors
-/// See [`LoadError`].
-pub fn load<F: Fs>(
-    fs: &F,
-    dir: &Path,
-    snapshot: &SnapshotId,
-    cluster: ClusterId,
-) -> Result<(Arc<Configuration>, StateMachine), LoadError> {
-    let reader = Reader::open_verified(fs, dir, snapshot)?;
-    Ok((own_configuration(&reader, cluster)?, map_of(&reader)?))
-}
-
 /// As [`configuration_of`], if the snapshot is of this cluster.
 pub(in crate::node) fn own_configuration(
     reader: &Reader,
@@ -356,7 +459,16 @@ mod tests {
         let (jobs, _) = worker::start("writer", Threading::OnDemand, drop).unwrap();
         let images = Images::new(shared.clone(), ClusterId([1; 16]));
         let (unwritten, digests, pause) = Default::default();
-        let sender = JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause };
+        let sender = JobSender {
+            jobs,
+            read_jobs,
+            unwritten,
+            shared,
+            digests,
+            images,
+            pause,
+            on_tables: Box::new(drop),
+        };
         let commit = |checksum| StateFile::Commit {
             mark: CommitMark { position: Position::ZERO, checksum },
             sync: false,
@@ -384,8 +496,9 @@ mod tests {
         for (index, configuration) in [(1, first), (2, named)] {
             map.skip(Position::new(index, 1));
             let snapshot = write(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
-            let (found, restored) = load(&fs, dir, &snapshot, cluster).unwrap();
-            assert_eq!((&*found, restored.digest()), (&configuration, map.digest()));
+            let reader = Reader::open(&fs, dir, &snapshot).unwrap();
+            let (found, restored) = (own_configuration(&reader, cluster).unwrap(), map_of(&reader).unwrap());
+            assert_eq!((&*found, restored.digest().unwrap()), (&configuration, map.digest().unwrap()));
         }
     }
 }

@@ -64,13 +64,13 @@ mod tests {
     #[test]
     fn a_thread_gives_the_same_map_and_the_same_errors() {
         let map = StateMachine::new(Limits::default());
-        let whole: Vec<u8> = map.image().chunks().flatten().collect();
+        let whole: Vec<u8> = map.image().chunks().flat_map(Result::unwrap).collect();
         let build = |length, content: &[u8]| {
             let mut building = Building::new(length);
             content.chunks(1).for_each(|byte| building.feed(byte));
-            building.finish().map(|map| map.digest())
+            building.finish().map(|map| map.digest().unwrap())
         };
-        assert_eq!(build(LARGE, &whole), Ok(map.digest()));
+        assert_eq!(build(LARGE, &whole), Ok(map.digest().unwrap()));
         for wrong in [&whole[..9], &[0xff; 2 * WAITING]] {
             assert_eq!(build(LARGE, wrong), Err(build(0, wrong).unwrap_err()));
         }

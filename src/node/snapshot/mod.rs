@@ -5,3 +5,4 @@ pub mod jobs;
 pub(super) mod load;
 mod pace;
 pub mod receive;
+pub mod tables;

@@ -6,14 +6,17 @@ use std::sync::{Arc, Mutex};
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
+use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, NodeId, SnapshotId};
 
 use super::jobs::{self, LoadError};
 use super::load::Building;
+use super::tables::Spilling;
 use crate::node::format;
 use crate::node::host::Arrived;
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
+use crate::raft::membership::configuration::Configuration;
 use crate::wire::peer::Announcement;
 
 /// Maximum size of a snapshot that a leader may send.
@@ -25,6 +28,8 @@ pub struct Arrivals<F: Fs> {
     dir: PathBuf,
     cluster: ClusterId,
     guard: Option<DirGuard<F>>,
+    /// Where the pairs of a snapshot go that has more than this many bytes.
+    tables: Option<(Arc<TableDir<F>>, u64)>,
     /// An interrupted transfer. A new transfer with the same digest resumes it.
     broken_off: Arc<Mutex<Option<Receiver<F>>>>,
     progress: Gauge,
@@ -92,6 +97,7 @@ impl<F: Fs> Clone for Arrivals<F> {
             dir: self.dir.clone(),
             cluster: self.cluster,
             guard: self.guard.clone(),
+            tables: self.tables.clone(),
             broken_off: self.broken_off.clone(),
             progress: self.progress.clone(),
         }
@@ -101,12 +107,25 @@ impl<F: Fs> Clone for Arrivals<F> {
 impl<F: Fs> Arrivals<F> {
     /// Receives snapshots of `cluster` into `dir`.
     pub fn new(fs: F, dir: PathBuf, cluster: ClusterId) -> Self {
-        Self { fs, dir, cluster, guard: None, broken_off: Arc::default(), progress: Gauge::default() }
+        Self {
+            fs,
+            dir,
+            cluster,
+            guard: None,
+            tables: None,
+            broken_off: Arc::default(),
+            progress: Gauge::default(),
+        }
     }
 
     /// Publishes only in the directory that `guard` holds.
     pub fn guarded(self, guard: DirGuard<F>) -> Self {
         Self { guard: Some(guard), ..self }
+    }
+
+    /// Builds a table instead of a map in memory from a snapshot of more than `bytes`, if its cluster version allows that.
+    pub fn with_tables(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
+        Self { tables: Some((tables, bytes)), ..self }
     }
 
     /// The gauge for all transfers to this receiver.
@@ -133,7 +152,7 @@ impl<F: Fs> Arrivals<F> {
         };
         // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
         receiver.rewind();
-        let work = Some((receiver, Building::new(length)));
+        let work = Some((receiver, None));
         let arriving = Arriving { arrivals: self.clone(), from, announcement, work };
         // Check for space first: otherwise every retry would fill the disk for nothing.
         self.find_room(length.saturating_sub(arriving.offset()))?;
@@ -148,6 +167,30 @@ impl<F: Fs> Arrivals<F> {
         })
     }
 
+    /// Passes the next chunk to the map, if it has arrived. Where the map is built is decided at the first.
+    fn load_next(
+        &self,
+        receiver: &mut Receiver<F>,
+        loading: &mut Option<Loading<F>>,
+    ) -> Result<bool, SnapshotError> {
+        if loading.is_none() && receiver.read_back()?.is_some() {
+            let (SnapshotId { position, length, .. }, configuration) =
+                (*receiver.id(), Configuration::decode(receiver.roster()));
+            let is_allowed = configuration.is_ok_and(|it| it.cluster_version.has_tables());
+            *loading = Some(match self.tables.as_ref().filter(|(_, bytes)| length > *bytes && is_allowed) {
+                Some((tables, _)) => Loading::OnDisk(Spilling::new(tables, position.index.0).into()),
+                None => Loading::InMemory(Building::new(length)),
+            });
+            receiver.rewind();
+        }
+        match (loading, receiver.read_back()?) {
+            (Some(Loading::InMemory(building)), Some(content)) => building.feed(content),
+            (Some(Loading::OnDisk(spilling)), Some(content)) => spilling.feed(content),
+            (None, _) | (_, None) => return Ok(false),
+        }
+        Ok(true)
+    }
+
     /// Whether the disk has room for the remaining `left` bytes.
     fn find_room(&self, left: u64) -> Result<(), String> {
         match self.fs.available_space(&self.dir) {
@@ -160,6 +203,12 @@ impl<F: Fs> Arrivals<F> {
     }
 }
 
+/// The map of an incoming snapshot.
+enum Loading<F: Fs> {
+    InMemory(Building),
+    OnDisk(Box<Spilling<F>>),
+}
+
 /// An incoming snapshot. Dropping it early interrupts the transfer: the received bytes are kept for the next transfer if the disk
 /// has room for the rest.
 pub struct Arriving<F: Fs> {
@@ -167,7 +216,7 @@ pub struct Arriving<F: Fs> {
     from: NodeId,
     announcement: Announcement,
     /// `None` once it has ended, or failed: a receiver that failed once takes nothing more.
-    work: Option<(Receiver<F>, Building)>,
+    work: Option<(Receiver<F>, Option<Loading<F>>)>,
 }
 
 impl<F: Fs> Arriving<F> {
@@ -185,8 +234,9 @@ impl<F: Fs> Arriving<F> {
         receiver.write(bytes)?;
         // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time out.
         for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
-            let Some(content) = receiver.read_back()? else { break };
-            building.feed(content);
+            if !self.arrivals.load_next(&mut receiver, &mut building)? {
+                break;
+            }
         }
         *lock(&self.arrivals.progress.0) =
             Some(Progress { here: receiver.offset(), of: receiver.id().length });
@@ -200,23 +250,26 @@ impl<F: Fs> Arriving<F> {
     /// The snapshot does not match its announcement, or cannot be stored.
     pub fn finish(mut self) -> Result<Arrived, Refused> {
         let (mut receiver, mut building) = self.take_work()?;
-        while let Some(content) = receiver.read_back()? {
-            building.feed(content);
-        }
+        while self.arrivals.load_next(&mut receiver, &mut building)? {}
         receiver.publish()?;
         let Arrivals { fs, dir, cluster, .. } = &self.arrivals;
         let Announcement { term, snapshot, membership } = self.announcement.clone();
         let reader = Reader::open_verified(fs, dir, &snapshot)?;
-        let map = jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?;
         let configuration = jobs::own_configuration(&reader, *cluster)?;
         if configuration.membership() != membership {
             return Err("the snapshot and its announcement list different members".to_owned().into());
         }
+        let map = match building.unwrap_or_else(|| Loading::InMemory(Building::new(0))) {
+            Loading::InMemory(building) => {
+                jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?
+            }
+            Loading::OnDisk(spilling) => spilling.finish(&reader)?,
+        };
         format::require(self.arrivals.guard.as_ref(), &configuration)?;
         Ok(Arrived { from: self.from, term, snapshot, configuration, map })
     }
 
-    fn take_work(&mut self) -> Result<(Receiver<F>, Building), Refused> {
+    fn take_work(&mut self) -> Result<(Receiver<F>, Option<Loading<F>>), Refused> {
         self.work.take().ok_or_else(|| "the transfer has ended".to_owned().into())
     }
 }

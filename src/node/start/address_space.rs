@@ -25,10 +25,16 @@ struct Process {
     more_arenas: u64,
 }
 
+/// Measured once: later figures include the map, and a quota must not move with them. Unset without a limit.
+static PROCESS: OnceLock<Process> = OnceLock::new();
+
+/// Whether [`usable`] has found a limit.
+pub(super) fn is_limited() -> bool {
+    PROCESS.get().is_some()
+}
+
 /// The bytes that the limits leave to a node that starts this many threads. `None`: there is no such limit.
 pub(super) fn usable(threads: impl FnOnce() -> u64) -> Option<u64> {
-    // Measured once: later figures include the map, and a quota must not move with them.
-    static PROCESS: OnceLock<Process> = OnceLock::new();
     let [address_space, data] = [Resource::As, Resource::Data].map(|resource| getrlimit(resource).current);
     address_space.or(data)?;
     let threads = threads();

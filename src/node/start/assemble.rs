@@ -66,7 +66,7 @@ fn assemble<F: Fs>(
     opened: Opened<F>,
     shared: &Arc<Shared>,
 ) -> Result<Node, StartError> {
-    let Opened { wal, replica, hello, files, memory } = opened;
+    let Opened { wal, replica, hello, files, memory, tables, table_sizes } = opened;
     let options = options.max_protocol(hello.protocol_max.0);
     let config = &options.config;
     let (cluster, guard) = (hello.cluster, wal.guard());
@@ -89,6 +89,7 @@ fn assemble<F: Fs>(
     clerk.greet_own_node(NodeId(config.id), timing);
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
+    let arrivals = arrivals.with_tables(tables.clone(), table_sizes.map_bytes);
     let progress = arrivals.progress();
     let runtime = OwnRuntime::start(options.private.is_none()).map_err(no_thread)?;
     let (soft_sender, soft) = watch::channel(replica.soft_state());
@@ -125,6 +126,8 @@ fn assemble<F: Fs>(
         peers: peers.clone(),
         guard,
         files: files.clone(),
+        tables,
+        readers: table_sizes.readers,
     };
     let (jobs, job_workers) = jobs.start(options.threading()).map_err(no_thread)?;
     let peer_output = peers.clone().map(|peers| PeerOutput { peers });

@@ -36,6 +36,11 @@ pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
     left.into_iter().chain(given).chain(of_system(read_small)).min()
 }
 
+/// Whether the process has a limit that counts the stacks and heaps of its threads.
+pub(super) fn counts_threads() -> bool {
+    address_space::is_limited()
+}
+
 /// The bytes in a line such as `MemTotal: 8 kB`.
 pub(super) fn field_bytes(text: &str, name: &str) -> Option<u64> {
     let field = text.lines().find_map(|line| line.strip_prefix(name))?;

@@ -9,3 +9,4 @@ pub mod open;
 pub(super) mod preflight;
 pub(super) mod repair;
 pub(super) mod restored;
+mod snapshot;

@@ -9,13 +9,15 @@ use std::sync::Arc;
 
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::FENCED;
+use raftmap_storage::table::{BlockCache, TableDir};
 use raftmap_storage::types::{
     Batch, ClusterId, DiskId, Entry, EntryMeta, Index, Membership as Voters, NodeId, Position,
 };
 use raftmap_storage::{Identity, OpenError, Options, Recovered, Wal, boots};
 
+use super::snapshot::{self, Loaded};
 use super::{directory, memory, repair, restored};
-use crate::config::{NodeConfig, TICK, ticks};
+use crate::config::{TICK, ticks};
 use crate::kv::{Limits, ReadSnapshotLimits, StateMachine};
 use crate::node::StartError;
 use crate::node::format;
@@ -24,8 +26,8 @@ use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::{Found, Membership, Own, Settings};
 use crate::node::options::NodeOptions;
 use crate::node::replica::{BOOTSTRAP_HARD_STATE, LogGrowth, Replica, ReplicaConfig};
-use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
+use crate::node::tables::sizes::TableSizes;
 use crate::raft::Version;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, LIMITS_BYTES_MAX, VOTERS_MAX};
 use crate::raft::membership::configuration::{CONFIGURATION_BYTES_MAX, ClusterUuid, Configuration};
@@ -64,6 +66,8 @@ pub struct Sizes {
     pub history_bytes: usize,
     /// The bounds of the read snapshots that are held for clients.
     pub read_snapshots: ReadSnapshotLimits,
+    /// The bounds of a map that outgrows memory.
+    pub tables: TableSizes,
     /// The usable memory for which the queues were sized.
     pub memory: Option<u64>,
 }
@@ -89,6 +93,7 @@ impl Sizes {
             round_writes: 16,
             history_bytes: 16 << 20,
             read_snapshots: ReadSnapshotLimits::default(),
+            tables: TableSizes::for_memory(None),
             memory: None,
         }
     }
@@ -104,6 +109,7 @@ impl Sizes {
         // The segments of a log with this bound are a quarter of it.
         let short = Options::new(memory.map(|memory| memory / 8), self.log.payload_max);
         let segment_bytes = self.log.segment_bytes.min(short.segment_bytes);
+        let tables = TableSizes::for_memory(memory);
         let uncommitted = usize::try_from(self.uncommitted_bytes).unwrap_or(usize::MAX);
         Self {
             log: Options { segment_bytes, ..self.log },
@@ -115,6 +121,11 @@ impl Sizes {
             read_snapshots: ReadSnapshotLimits {
                 bytes: memory::queue_bytes(self.read_snapshots.bytes, memory),
                 ..self.read_snapshots
+            },
+            // Each thread would take address space that the quota has promised to keys.
+            tables: TableSizes {
+                readers: if memory::counts_threads() { 1 } else { tables.readers },
+                ..tables
             },
             memory,
             ..self
@@ -147,6 +158,10 @@ pub struct Opened<F: Fs> {
     pub files: StateFiles<F>,
     /// The memory that the node may use, if a limit was found.
     pub memory: Option<u64>,
+    /// The directory's tables.
+    pub tables: Arc<TableDir<F>>,
+    /// Their bounds at the start.
+    pub table_sizes: TableSizes,
 }
 
 /// Opens or creates the data directory of a node whose certificate is of `cluster`. Blocks on the disk.
@@ -164,6 +179,8 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
     let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
     let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
     let sizes = if options.private.is_some() { sizes.growing() } else { sizes };
+    let sizes =
+        if options.is_read_only() { Sizes { tables: sizes.tables.read_only(), ..sizes } } else { sizes };
     // Without the stored name, every reopening of a private map would take two attempts.
     let stored = options.private.as_ref().and_then(|_| raftmap_storage::identity_of(fs, &config.dir).ok());
     let opened = open_sized(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);
@@ -245,9 +262,22 @@ fn open_unless_given_way<F: Fs>(
         write_bootstrap(&mut wal, &mut recovered, asked.entry().map_err(no_bootstrap)?)?;
         found.bootstrapped_alone = asked.voters.len() == 1;
     }
-    let (first_configuration, mut map) = match waits {
-        true => (Arc::new(Configuration::first(&BTreeSet::new())), StateMachine::new(config.limits)),
-        false => restore(fs, config, cluster, &recovered)?,
+    let tables =
+        TableDir::new(fs.clone(), &config.dir, wal.disk_id(), BlockCache::new(sizes.tables.cache_bytes));
+    let tables = Arc::new(tables.guarded(wal.guard()).with_block_bytes(sizes.tables.block_bytes));
+    let Loaded { configuration: first_configuration, mut map, has_built_table } = match &recovered.snapshot {
+        Some(recorded) => snapshot::load((fs, &tables), config, (recorded, cluster), sizes.tables.map_bytes)?,
+        None => {
+            if !recovered.fresh {
+                tables
+                    .recover(0)
+                    .map_err(|error| OpenError::of_snapshot(error, &config.dir, Position::ZERO))?;
+            }
+            let (voters, limits) =
+                if waits { (BTreeSet::new(), config.limits) } else { bootstrapped(&recovered)? };
+            let (configuration, map) = (Configuration::first(&voters).into(), StateMachine::new(limits));
+            Loaded { configuration, map, has_built_table: false }
+        }
     };
     files.recall_leased(&mut map);
     let membership = first_configuration.membership();
@@ -319,13 +349,14 @@ fn open_unless_given_way<F: Fs>(
     let membership = Membership::new(settings, found, &mut raft, &map);
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
     replica.set_disk_bytes(wal.disk_bytes());
+    replica.found_tables(tables.room(), has_built_table);
     if let Some(private) = &options.private {
         let status = replica.raft().status();
         let wall_clock =
             private.wall_clock_ttls.then(|| files.wall_clock(status.last.term, status.term.next()));
         replica.begin_private_run(wall_clock.transpose().map_err(|why| io(io::Error::other(why)))?);
     }
-    Ok(Some(Opened { wal, replica, hello, files, memory: sizes.memory }))
+    Ok(Some(Opened { wal, replica, hello, files, memory: sizes.memory, tables, table_sizes: sizes.tables }))
 }
 
 /// Reads the state files beside a log that has `configurations` configuration entries.
@@ -374,6 +405,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
             Some(_) => sizes.read_snapshots.without_expiry(),
             None => sizes.read_snapshots,
         },
+        tables: sizes.tables,
         no_lead: options.no_lead,
     }
 }
@@ -497,21 +529,12 @@ pub fn settle<F: Fs>(wal: &mut Wal<F>) -> Result<(), StartError> {
     Ok(())
 }
 
-/// The map at the log's beginning, and the configuration there: from the snapshot, or from the bootstrap entry.
-fn restore<F: Fs>(
-    fs: &F,
-    config: &NodeConfig,
-    cluster: ClusterId,
-    recovered: &Recovered,
-) -> Result<(Arc<Configuration>, StateMachine), StartError> {
-    if let Some(snapshot) = &recovered.snapshot {
-        return jobs::load(fs, &config.dir, snapshot, cluster)
-            .map_err(|error| StartError::Snapshot(chain(&error)));
-    }
+/// The voters and the limits in the bootstrap entry.
+fn bootstrapped(recovered: &Recovered) -> Result<(BTreeSet<NodeId>, Limits), StartError> {
     let bootstrap = Bootstrap::decode(&entry_at(recovered, Index(1)).map_err(StartError::Bootstrap)?.payload)
         .map_err(no_bootstrap)?;
     let limits = Limits::decode(&bootstrap.limits).map_err(no_bootstrap)?;
-    Ok((Arc::new(Configuration::first(&bootstrap.voters)), StateMachine::new(limits)))
+    Ok((bootstrap.voters, limits))
 }
 
 /// Decodes configuration entries, each with its index.

@@ -33,7 +33,7 @@ fn the_writes_of_a_batch_have_their_own_versions_and_are_executed_once() {
     }
     let (index, reply) = appended(2);
     assert_eq!(world.call(leader, append(session, 2, "b")), Ok(Answer::Written { index, reply }));
-    assert_eq!(world.nodes[leader].0.map().get(b"k").expect("it was written").value, "abc");
+    assert_eq!(world.nodes[leader].0.map().get(b"k").unwrap().expect("it was written").value, "abc");
 }
 
 #[test]
@@ -121,7 +121,7 @@ fn batched_transactions_keep_their_outcomes_and_share_a_span_from_cluster_versio
         );
         world.run(20);
         for node in 0..3 {
-            assert_eq!(world.nodes[node].0.map().get(b"n").expect("it was written").value, "2");
+            assert_eq!(world.nodes[node].0.map().get(b"n").unwrap().expect("it was written").value, "2");
             assert_eq!(counter(&mut world, node, "node_span_transactions"), in_spans);
         }
         let asked =

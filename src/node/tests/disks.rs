@@ -105,7 +105,10 @@ fn a_follower_without_space_takes_no_entries_and_still_votes() {
     world.cut.clear();
     world.step(full, Input::NoSpace(false));
     world.run(200);
-    assert_eq!(world.nodes[full].0.map().digest(), world.nodes[world.leader()].0.map().digest());
+    assert_eq!(
+        world.nodes[full].0.map().digest().unwrap(),
+        world.nodes[world.leader()].0.map().digest().unwrap()
+    );
 }
 
 /// Nobody can use a session then.

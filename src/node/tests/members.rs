@@ -62,7 +62,7 @@ impl World {
 
 fn map_of(image: &Image) -> StateMachine {
     let mut restore = Restore::new();
-    image.chunks().for_each(|chunk| restore.feed(&chunk).expect("sound"));
+    image.chunks().map(Result::unwrap).for_each(|chunk| restore.feed(&chunk).expect("sound"));
     restore.finish().expect("whole")
 }
 
@@ -130,7 +130,7 @@ fn members_that_all_know_of_transactions_carry_them_out() {
     );
     assert_eq!(world.call(leader, ask), done);
     world.run(10);
-    let digests = world.nodes.iter().map(|(replica, _)| replica.map().digest()).collect::<Vec<_>>();
+    let digests = world.nodes.iter().map(|(replica, _)| replica.map().digest().unwrap()).collect::<Vec<_>>();
     assert!(digests.iter().all(|digest| *digest == digests[0]));
     let wanted = Wanted::Keys(["n", "k"].map(|key| WantedKey(Bytes::from(key))).into());
     match world.call(leader, Ask::Read(Query::Select(Select { conditions: Vec::new(), wanted }))) {
@@ -207,8 +207,9 @@ fn a_life_is_renewed_and_ended_by_entries_alone() {
     let ask = |sequence, transaction| {
         Ask::Transact(Transact { id: RequestId { session, sequence, acked_below: 1 }, transaction })
     };
-    let copies =
-        |world: &World| world.nodes.iter().filter(|(replica, _)| replica.map().get(b"k").is_some()).count();
+    let copies = |world: &World| {
+        world.nodes.iter().filter(|(replica, _)| replica.map().get(b"k").unwrap().is_some()).count()
+    };
     world.call(leader, ask(1, Transaction::new().put_for("k", "", life))).expect("done");
     world.stuck = vec![0, 1, 2];
     let renewal = world.ask(leader, ask(2, Transaction::new().touch("k", life)));
@@ -243,5 +244,5 @@ fn a_key_expires_though_no_leader_lasts_for_its_ttl() {
         world.cut.clear();
     }
     world.run(50);
-    assert!(world.nodes.iter().all(|(replica, _)| replica.map().get(b"k").is_none()));
+    assert!(world.nodes.iter().all(|(replica, _)| replica.map().get(b"k").unwrap().is_none()));
 }

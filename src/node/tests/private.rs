@@ -84,7 +84,7 @@ fn a_full_table_of_sessions_is_emptied_and_leased_keys_go() {
     }
     world.next_run(None);
     assert_eq!((world.map().sessions_len(), world.map().len()), (0, 1));
-    assert!(world.map().get(b"user").is_some());
+    assert!(world.map().get(b"user").unwrap().is_some());
 }
 
 #[test]

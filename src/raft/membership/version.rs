@@ -48,6 +48,11 @@ impl Version {
         self >= Self::V4
     }
 
+    /// Whether a member of a cluster may move its map to tables, which release 0.3.0 cannot open.
+    pub fn has_tables(self) -> bool {
+        self >= Self::V4
+    }
+
     /// [`Members::level`](crate::Members::level). Released programs wait for it to equal 2, and later versions add nothing for them.
     pub fn level(self) -> u16 {
         self.min(Self::V2).short()

@@ -9,6 +9,7 @@ use raftmap::kv::StateMachine;
 use raftmap::net::{Identity as Certificate, Role};
 use raftmap::node::snapshot::jobs;
 use raftmap::storage::os::OsFs;
+use raftmap::storage::snapshot::Reader;
 use raftmap::storage::types::{ClusterId, HardState, Index, NodeId, Position};
 use raftmap::storage::{self, Identity, OpenError, Options, Recovered};
 
@@ -89,9 +90,9 @@ fn recover(dir: &Path, node: u64) -> Result<Found, String> {
         return Err(format!("opened as {opened:?}, and then verify sees {after:?}"));
     }
     let snapshot = recovered.snapshot.as_ref();
-    let map = snapshot.map(|snapshot| jobs::load(&OsFs, &dir, snapshot, identity.cluster)).transpose();
+    let map = snapshot.map(|snapshot| jobs::map_of(&Reader::open(&OsFs, &dir, snapshot)?)).transpose();
     let map = map.map_err(|error| raftmap::chain(&error))?;
-    Ok(Found { node, recovered, map: map.map(|(_, map)| map) })
+    Ok(Found { node, recovered, map })
 }
 
 /// The development identity's cluster, which nodes on loopback addresses belong to.
@@ -144,7 +145,7 @@ impl Found {
 }
 
 fn in_map(map: &StateMachine, acked: &Acked) -> bool {
-    map.get(acked.key.as_bytes()).is_some_and(|pair| match acked.replaced {
+    map.get(acked.key.as_bytes()).unwrap().is_some_and(|pair| match acked.replaced {
         true => pair.version >= acked.index,
         false => contains(&pair.value, &acked.token),
     })

@@ -211,8 +211,11 @@ fn proposal(bytes: &[u8]) {
     check(bytes, TRANSACTION, decode, encode, |_| assert!(bytes.len() <= limits.proposal_bytes()));
     // The map reads entries in its own way.
     let (mut map, first) = (StateMachine::new(limits), Position::new(1, 1));
-    let expected = decode(bytes).map(|proposal| map.clone().apply(first, proposal));
-    assert_eq!(map.apply_bytes(first, bytes, |_, _| {}), expected);
+    let expected = decode(bytes).map(|proposal| map.clone().apply(first, proposal).unwrap());
+    assert_eq!(
+        map.apply_bytes(first, bytes, |_, _| {}).map_err(|error| error.to_string()),
+        expected.map_err(|error| error.to_string())
+    );
 }
 
 /// A message with any numbers in it. Its entries stand one behind the other: their places are not sent.

@@ -51,7 +51,7 @@ fn play(mut input: Input<'_>) {
         assert_eq!(Proposal::decode(&bytes, &limits).as_ref(), Ok(&proposal));
         let expected = model.apply(&limits, &proposal);
         let position = Position::new(map.applied().index.0 + 1, 1);
-        assert_eq!(map.apply(position, proposal.clone()), expected, "entry {entry}: {proposal:?}");
+        assert_eq!(map.apply(position, proposal.clone()).unwrap(), expected, "entry {entry}: {proposal:?}");
         if input.below(16) == 15 {
             model.check(&map);
             map = restored(&map, 1 + usize::from(input.byte()));
@@ -135,10 +135,11 @@ fn command(input: &mut Input<'_>, model: &Model) -> Command {
 
 fn restored(map: &StateMachine, piece: usize) -> StateMachine {
     let mut restore = Restore::new();
-    let content: Vec<u8> = map.image().chunks().flat_map(|chunk| chunk.to_vec()).collect();
+    let content: Vec<u8> =
+        map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
     content.chunks(piece).for_each(|bytes| restore.feed(bytes).unwrap());
     let again = restore.finish().unwrap();
-    assert_eq!(again.digest(), map.digest(), "the restored map differs");
+    assert_eq!(again.digest().unwrap(), map.digest().unwrap(), "the restored map differs");
     again
 }
 

@@ -124,8 +124,9 @@ fn restore(mut input: Input<'_>) {
     let pieces = memory::within(bound, "a content in pieces", || fed(&content, piece));
     match (whole, pieces) {
         (Ok(map), Ok(same)) => {
-            assert_eq!(map.digest(), same.digest());
-            let again: Vec<u8> = map.image().chunks().flat_map(|chunk| chunk.to_vec()).collect();
+            assert_eq!(map.digest().unwrap(), same.digest().unwrap());
+            let again: Vec<u8> =
+                map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
             assert!(again == content, "the map has another content");
         }
         (Err(error), Err(same)) => assert_eq!(error, same),
@@ -262,12 +263,12 @@ fn contents() -> &'static [Vec<u8>] {
                     },
                 },
             };
-            map.apply(Position::new(index, 1), Proposal { at: LogTime(index), request });
+            map.apply(Position::new(index, 1), Proposal { at: LogTime(index), request }).unwrap();
         }
         vec![empty, content(&map)]
     })
 }
 
 fn content(map: &StateMachine) -> Vec<u8> {
-    map.image().chunks().flat_map(|chunk| chunk.to_vec()).collect()
+    map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect()
 }

@@ -20,14 +20,14 @@ pub(crate) fn span(data: &[u8]) {
     let mut joined = StateMachine::new(Limits::default());
     let (owner, _) =
         span.proposals().next().and_then(|first| first.request.id()).expect("a span holds writes");
-    joined.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } });
+    joined.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } }).unwrap();
     let mut single = joined.clone();
     for (place, proposal) in span.proposals().enumerate() {
         let position = Position::new(2 + place as u64, 1);
         assert_eq!(
-            joined.apply_from_span(position, &span, place, |_, _| {}),
-            single.apply(position, proposal)
+            joined.apply_from_span(position, &span, place, |_, _| {}).unwrap(),
+            single.apply(position, proposal).unwrap()
         );
     }
-    assert_eq!(joined.digest(), single.digest());
+    assert_eq!(joined.digest().unwrap(), single.digest().unwrap());
 }

@@ -289,7 +289,8 @@ impl World {
                     Ok(snapshot) => {
                         let checked = self.watch.snapshot(node.id(), *snapshot);
                         self.must(checked);
-                        let checked = self.watch.digest(node.id(), image.applied().index, image.digest());
+                        let checked =
+                            self.watch.digest(node.id(), image.applied().index, image.digest().unwrap());
                         self.must(checked);
                     }
                     Err(error) => {
@@ -301,12 +302,14 @@ impl World {
             }
             Job::Discard { map } => drop(map),
             Job::ReadEvicted(_) => unreachable!("it has a thread of its own"),
+            Job::Tables(_) => unreachable!("no map here outgrows its memory"),
             Job::HoldImage { .. } | Job::GivePart { .. } => unreachable!("no client here takes backups"),
-            Job::SendSnapshot { peer, term, snapshot, configuration } => {
+            Job::SendSnapshot { peer, term, snapshot, configuration, .. } => {
                 self.send_snapshot(at, peer, term, snapshot, configuration.membership());
             }
             Job::Digest { client, id, image } => {
-                let answer = Answer::Digest { applied: image.applied().index, digest: image.digest() };
+                let answer =
+                    Answer::Digest { applied: image.applied().index, digest: image.digest().unwrap() };
                 self.reply(at, client, Response { id, body: Ok(answer) });
             }
         }

@@ -277,7 +277,8 @@ impl World {
             }
             let node = &self.nodes[at];
             let Some(life) = &node.life else { panic!("node {} does not run at the end", node.id()) };
-            let (applied, digest) = (life.replica.map().applied_index(), life.replica.map().digest());
+            let (applied, digest) =
+                (life.replica.map().applied_index(), life.replica.map().digest().unwrap());
             self.model.iter().for_each(|model| model.check(life.replica.map()));
             self.must(self.keeps_little(at));
             let checked = self.watch.digest(node.id(), applied, digest);
@@ -307,7 +308,7 @@ impl World {
         let map = self.healthy().find_map(|node| node.life.as_ref()).expect("somebody runs").replica.map();
         let keys: BTreeSet<&String> = self.history.iter().map(|call| &call.key).collect();
         let read = |key: &String| {
-            let found = map.get(key.as_bytes())?;
+            let found = map.get(key.as_bytes()).unwrap()?;
             Some((key.clone(), (found.version, String::from_utf8_lossy(&found.value).into_owned())))
         };
         let last: BTreeMap<_, _> = keys.into_iter().filter_map(read).collect();

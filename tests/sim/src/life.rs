@@ -111,7 +111,7 @@ impl World {
     /// A map that came from a snapshot is the one that anybody had there.
     fn restored(&mut self, at: usize) {
         let Some(life) = &self.nodes[at].life else { return };
-        let (applied, digest) = (life.replica.map().applied_index(), life.replica.map().digest());
+        let (applied, digest) = (life.replica.map().applied_index(), life.replica.map().digest().unwrap());
         if applied.0 > 0 {
             let checked = self.watch.digest(self.nodes[at].id(), applied, digest);
             self.must(checked);

@@ -120,7 +120,7 @@ impl Model {
 
     /// The map holds what the model does.
     pub fn check(&self, map: &StateMachine) {
-        let found = map.scan(&Scan::prefix("")).pairs;
+        let found = map.scan(&Scan::prefix("")).unwrap().pairs;
         let found = found.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.naive.pairs.clone()), "the map differs from its model");
     }

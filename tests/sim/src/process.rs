@@ -186,7 +186,7 @@ impl World {
             let size = life.replica.map().len() as u64;
             let seldom = if self.setup.looks_often { 1 } else { (size / 4).max(16).next_power_of_two() };
             if applied.0.is_multiple_of(seldom) {
-                let digest = life.replica.map().digest();
+                let digest = life.replica.map().digest().unwrap();
                 let checked = self.watch.digest(id, applied, digest);
                 self.must(checked);
             }

@@ -45,7 +45,7 @@ impl World {
         self.come_to_an_end();
         self.live();
         let lives = self.nodes.iter().filter_map(|node| node.life.as_ref());
-        let digests: Vec<_> = lives.map(|life| life.replica.map().digest()).collect();
+        let digests: Vec<_> = lives.map(|life| life.replica.map().digest().unwrap()).collect();
         assert_eq!(digests, [digests[0]; 3], "the members of a restored cluster differ");
     }
 

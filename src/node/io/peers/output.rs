@@ -95,13 +95,14 @@ impl SnapshotBody for OutgoingSnapshot {
 }
 
 /// Starts to send a snapshot, and reports the result to the inbox. Reads from disk, so call it where blocking is allowed.
+/// `whole` gives the file with all pairs for this node's own snapshot file.
 pub fn send_snapshot<F: Fs>(
-    fs: &F,
-    dir: &Path,
+    (fs, dir): (&F, &Path),
     peers: &Peers,
     shared: &Arc<Shared>,
     peer: Incarnation,
     announcement: Announcement,
+    whole: impl FnOnce(Reader) -> Result<Reader, String>,
 ) {
     let snapshot = announcement.snapshot;
     let ended = {
@@ -140,8 +141,10 @@ pub fn send_snapshot<F: Fs>(
     } else {
         Err("the peer is not connected with the expected disk id".into())
     };
-    let begun = own.and_then(|reader| {
-        let announcement = announcement.encode().map_err(|error| chain(&error))?;
+    let begun = own.and_then(whole).and_then(|reader| {
+        let announcement = Announcement { snapshot: *reader.id(), ..announcement }
+            .encode()
+            .map_err(|error| chain(&error))?;
         peers
             .send_snapshot_from(
                 peer.id.0,

@@ -32,7 +32,7 @@ fn offered() -> (SnapshotOffer, Bytes) {
     let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
     let header = Header { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
     let mut writer = Writer::create(fs.clone(), dir, header).unwrap();
-    map.image().chunks().for_each(|chunk| writer.write(&chunk).unwrap());
+    map.image().chunks().map(Result::unwrap).for_each(|chunk| writer.write(&chunk).unwrap());
     let snapshot = writer.publish().unwrap();
     let announcement = Announcement { term: Term(2), snapshot, membership }.encode().unwrap();
     let body = Reader::open(&fs, dir, &snapshot).unwrap().raw();

@@ -1,0 +1,116 @@
+//! One key through the layers, and what a write leaves in the newest.
+
+use std::borrow::Cow;
+
+use raftmap_storage::table::{self, Access, Part, Table};
+
+use super::{Layers, ReadResult};
+use crate::kv::snapshot::format::StoredPair;
+use crate::kv::store::footprint::PAIR_BYTES;
+use crate::kv::store::page::Page;
+use crate::kv::store::pairs::Versioned;
+
+/// A pair in some layer. Its value is read only when it is needed.
+pub(in crate::kv) enum Found<'a> {
+    InTree(&'a Page, StoredPair<'a>),
+    InTable(&'a Table, table::Found, Access),
+}
+
+impl<'a> Found<'a> {
+    pub(in crate::kv) fn version(&self) -> u64 {
+        match self {
+            Self::InTree(_, pair) => pair.version,
+            Self::InTable(_, found, _) => found.version,
+        }
+    }
+
+    pub(in crate::kv) fn value_length(&self) -> usize {
+        match self {
+            Self::InTree(_, pair) => pair.value.len(),
+            Self::InTable(_, found, _) => found.value_length(),
+        }
+    }
+
+    pub(in crate::kv) fn value(&self) -> ReadResult<Cow<'a, [u8]>> {
+        match self {
+            Self::InTree(_, pair) => Ok(pair.value.into()),
+            Self::InTable(table, found, access) => Ok(Vec::from(table.value(found, *access)?).into()),
+        }
+    }
+
+    pub(in crate::kv) fn versioned(&self) -> ReadResult<Versioned> {
+        let value = match self {
+            Self::InTree(page, pair) => page.value(*pair),
+            Self::InTable(table, found, access) => table.value(found, *access)?,
+        };
+        Ok(Versioned { value, version: self.version() })
+    }
+}
+
+impl Layers {
+    /// The pair of a key that has none in the newest layer.
+    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<Found<'_>>> {
+        if *key > *self.older.last_key || self.tombstones.get(key).is_some() {
+            return Ok(None);
+        }
+        if let Some(frozen) = &self.older.frozen {
+            if let Some((page, pair)) = frozen.pairs.get(key) {
+                return Ok(Some(Found::InTree(page, pair)));
+            }
+            if frozen.tombstones.get(key).is_some() {
+                return Ok(None);
+            }
+        }
+        // Tombstones matter only above a pair, so a new key costs one filter a table.
+        for (at, table) in self.older.tables.iter().enumerate().rev() {
+            let Some(found) = table.get(Part::Pairs, key, self.access)? else { continue };
+            for newer in &self.older.tables[at + 1..] {
+                if newer.get(Part::Tombstones, key, self.access)?.is_some() {
+                    return Ok(None);
+                }
+            }
+            return Ok(Some(Found::InTable(table, found, self.access)));
+        }
+        Ok(None)
+    }
+
+    /// The tree has stored `pair`, in place of a value of its own with the length `replaced`. Returns the length of the value
+    /// that the map had.
+    pub(in crate::kv) fn stored(
+        &mut self,
+        pair: StoredPair<'_>,
+        replaced: Option<usize>,
+    ) -> ReadResult<Option<usize>> {
+        self.tree_bytes += record_bytes(pair.key, pair.value.len());
+        if let Some(length) = replaced {
+            self.tree_bytes -= record_bytes(pair.key, length);
+            return Ok(replaced);
+        }
+        if self.tombstones.get(pair.key).is_some() {
+            self.tombstones.remove(pair.key);
+            self.tree_bytes -= record_bytes(pair.key, 0);
+            return Ok(None);
+        }
+        let found =
+            self.find(pair.key)?.map(|found| (found.value_length(), matches!(found, Found::InTable(..))));
+        self.lookups += u64::from(found.is_some_and(|(_, is_in_table)| is_in_table));
+        Ok(found.map(|(length, _)| length))
+    }
+
+    /// The pair of `key` is removed. `in_tree` is the length of its value, if the tree had it.
+    ///
+    /// There is a tombstone even if no older layer has the key: another member's table may, and that member may catch up from this
+    /// one's changes.
+    pub(in crate::kv) fn removed(&mut self, key: &[u8], in_tree: Option<usize>) {
+        match in_tree {
+            Some(length) => self.tree_bytes -= record_bytes(key, length),
+            None => self.lookups += 1,
+        }
+        self.tombstones.put(StoredPair { key, value: &[], version: self.index });
+        self.tree_bytes += record_bytes(key, 0);
+    }
+}
+
+fn record_bytes(key: &[u8], value_length: usize) -> u64 {
+    (key.len() + value_length) as u64 + PAIR_BYTES
+}

@@ -1,0 +1,206 @@
+//! The layers of a map that is larger than memory: a log-structured merge tree (LSM).
+//!
+//! From newest to oldest, they are the tree, the frozen tree while a snapshot writes it to a table, and the tables. Each layer has
+//! pairs and tombstones, and the newest layer that has a key decides. A map that fits in memory is its tree alone, and has no
+//! [`Layers`].
+//!
+//! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
+//! may fail, and **an error is never an absence**. With [`Access::Cached`], which a map has unless it was made
+//! [`blocking`](StateMachine::blocking), no read touches a file.
+
+mod lookup;
+mod scan;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftmap_storage::table::{Access, Part, RECORD_OVERHEAD, Record, Table, TableError, TableName};
+
+pub(super) use self::lookup::Found;
+pub(super) use self::scan::MergedScan;
+use super::machine::StateMachine;
+use super::store::pairs::Pairs;
+use super::store::tree::Tree;
+
+/// The result of anything that may read a table.
+pub type ReadResult<T> = Result<T, TableError>;
+
+/// What a map has besides the pairs of its tree.
+#[derive(Clone, Debug)]
+pub(super) struct Layers {
+    /// The tombstones of the newest layer, as pairs without a value.
+    tombstones: Tree,
+    /// The memory of the newest layer, counted as the quota counts pairs.
+    tree_bytes: u64,
+    /// How many of its keys were found in a table. A restart repeats those lookups.
+    lookups: u64,
+    older: Arc<Older>,
+    access: Access,
+    /// The entry that is being applied, or was applied last.
+    pub(super) index: u64,
+}
+
+/// The layers that no entry changes.
+#[derive(Debug, Default)]
+struct Older {
+    frozen: Option<Frozen>,
+    /// Oldest first. Each begins where the one before it ends, or earlier.
+    tables: Vec<Table>,
+    /// No pair of these layers has a higher key, so a load in key order looks nothing up.
+    last_key: Bytes,
+}
+
+/// A former tree, until its table is written.
+#[derive(Clone, Debug)]
+pub struct Frozen {
+    name: TableName,
+    pairs: Tree,
+    tombstones: Tree,
+    bytes: u64,
+}
+
+impl Older {
+    fn new(frozen: Option<Frozen>, tables: Vec<Table>) -> Arc<Self> {
+        let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(Part::Pairs)?.1[..]));
+        let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
+        let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
+        Arc::new(Self { frozen, tables, last_key })
+    }
+}
+
+impl Layers {
+    /// An empty tree above these tables, which end at `index`.
+    pub(super) fn above(tables: Vec<Table>, index: u64) -> Self {
+        Self::new(Older::new(None, tables), index)
+    }
+
+    fn new(older: Arc<Older>, index: u64) -> Self {
+        Self { tombstones: Tree::default(), tree_bytes: 0, lookups: 0, older, access: Access::Cached, index }
+    }
+}
+
+impl Frozen {
+    /// The name of its table.
+    pub fn name(&self) -> TableName {
+        self.name
+    }
+
+    /// The horizon of its table. The first frozen tree is a whole map, which kept no tombstones.
+    pub fn horizon(&self) -> u64 {
+        if self.name.after == 0 { self.name.through } else { 0 }
+    }
+
+    /// Its memory in bytes.
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// The records of its table, each part in key order.
+    pub fn records(&self) -> impl Iterator<Item = Record<'_>> {
+        [(Part::Pairs, &self.pairs), (Part::Tombstones, &self.tombstones)].into_iter().flat_map(
+            |(part, tree)| {
+                tree.ascending(&[]).map(move |(_, it)| Record {
+                    part,
+                    key: it.key,
+                    value: it.value,
+                    version: it.version,
+                })
+            },
+        )
+    }
+}
+
+impl Pairs {
+    /// These pairs, for a thread that may wait for the disk.
+    pub(super) fn blocking(&self) -> Self {
+        let layers = self.layers.clone().map(|layers| Layers { access: Access::Blocking, ..layers });
+        Self { tree: self.tree.clone(), layers, ttls: self.ttls.clone(), ..*self }
+    }
+}
+
+impl StateMachine {
+    /// Whether the map has outgrown memory. It keeps its tables from then on.
+    #[inline]
+    pub fn has_tables(&self) -> bool {
+        self.pairs.layers.is_some()
+    }
+
+    /// The tables, oldest first.
+    pub fn tables(&self) -> &[Table] {
+        self.pairs.layers.as_ref().map_or(&[], |layers| &layers.older.tables)
+    }
+
+    /// The tree that waits for its table.
+    pub fn frozen(&self) -> Option<&Frozen> {
+        self.pairs.layers.as_ref()?.older.frozen.as_ref()
+    }
+
+    /// The memory of what has changed since the last freeze, in bytes. Before the first, that is the whole map.
+    pub fn tree_bytes(&self) -> u64 {
+        self.pairs.layers.as_ref().map_or_else(|| self.footprint(), |layers| layers.tree_bytes)
+    }
+
+    /// How many keys that have changed since the last freeze were looked up in a table.
+    pub fn table_lookups(&self) -> u64 {
+        self.pairs.layers.as_ref().map_or(0, |layers| layers.lookups)
+    }
+
+    /// The [`Table::record_bytes`] of one table that holds the whole map.
+    pub fn live_record_bytes(&self) -> u64 {
+        self.pairs.bytes + self.pairs.length as u64 * RECORD_OVERHEAD
+    }
+
+    /// A clone whose reads wait for the disk, where others end with [`TableError::NotCached`].
+    #[must_use]
+    pub fn blocking(&self) -> Self {
+        Self { pairs: self.pairs.blocking(), sessions: self.sessions.clone(), ..*self }
+    }
+
+    /// Brings into the block cache what a write of `key` will read. Only a hint: the write finds any error again.
+    pub fn read_ahead(&self, key: &[u8]) {
+        let _found_again = self.pairs.find(key);
+    }
+
+    /// Freezes the tree, and begins an empty one. Does nothing while there is a frozen tree, or if no entry was applied since the
+    /// last one.
+    pub fn freeze(&mut self) {
+        let after = self.tables().last().map_or(0, |table| table.name().through);
+        let (name, bytes) = (TableName { after, through: self.applied.index.0 }, self.tree_bytes());
+        if self.frozen().is_some() || name.through <= after {
+            return;
+        }
+        let (tables, pairs) = (self.tables().to_vec(), std::mem::take(&mut self.pairs.tree));
+        self.pairs.tree.retained = pairs.retained.clone();
+        let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
+        let older = Older::new(Some(Frozen { name, pairs, tombstones, bytes }), tables);
+        self.pairs.layers = Some(Layers::new(older, name.through));
+    }
+
+    /// Puts `table` in the place of the frozen tree, and returns that. `None`: it is not this map's frozen tree that was written.
+    pub fn replace_frozen(&mut self, table: &Table) -> Option<Frozen> {
+        let frozen = self.frozen().filter(|frozen| frozen.name == table.name())?.clone();
+        let tables = [self.tables(), std::slice::from_ref(table)].concat();
+        self.pairs.layers.as_mut()?.older = Older::new(None, tables);
+        Some(frozen)
+    }
+
+    /// Puts `merged` in the place of the tables that it was made from. Returns `false` if they are not this map's.
+    pub fn replace_tables(&mut self, inputs: &[Table], merged: &Table) -> bool {
+        let are_inputs = |some: &[Table]| some.iter().zip(inputs).all(|(one, other)| one.is(other));
+        let Some(at) = self.tables().windows(inputs.len().max(1)).position(are_inputs) else { return false };
+        let mut tables = self.tables().to_vec();
+        tables.splice(at..at + inputs.len(), [merged.clone()]);
+        let older = Older::new(self.frozen().cloned(), tables);
+        self.pairs.layers.iter_mut().for_each(|layers| layers.older = older.clone());
+        true
+    }
+
+    /// Continues as `later`: a clone of this map that has applied more entries. This map's tables may have been replaced meanwhile,
+    /// and stay; its tree was not frozen. Returns the former state.
+    pub fn advance_to(&mut self, mut later: Self) -> Self {
+        if let Some((own, later)) = self.pairs.layers.as_ref().zip(later.pairs.layers.as_mut()) {
+            (later.older, later.access) = (own.older.clone(), own.access);
+        }
+        std::mem::replace(self, later)
+    }
+}

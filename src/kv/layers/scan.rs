@@ -1,0 +1,254 @@
+//! A range of keys through the layers.
+//!
+//! A scan merges the layers' pairs, and asks the newer layers whether each was removed. It never walks over tombstones: every turn
+//! of a lock leaves one in the range that the next turn scans. It does pass removed pairs, and notes long runs of them in their
+//! table, so that the next scan of a queue's head can jump.
+
+use bytes::Bytes;
+use raftmap_storage::table::{Access, Cursor, Direction, Part, RemovedRange, Table, TableError};
+
+use super::{Layers, ReadResult};
+use crate::kv::query::scan::Pair;
+use crate::kv::store::tree::{Located, Tree};
+
+/// A run of removed pairs is noted whenever it has grown by this many.
+const NOTED_EVERY: u32 = 16;
+/// A scan that may not block gives up after this many removed pairs: it must not take long either.
+const CACHED_REMOVED_MAX: u32 = 2_048;
+
+/// The pairs of a range, in order. It is at a pair that exists, or at its end.
+pub(in crate::kv) struct MergedScan<'a> {
+    /// The layers that have pairs left, by their next keys, and the newer first.
+    sources: Vec<Box<Source<'a>>>,
+    /// The layers that have tombstones in the range, each with its age, newest first.
+    tombstones: Vec<(usize, Tombstones<'a>)>,
+    start: &'a [u8],
+    end: Option<&'a [u8]>,
+    direction: Direction,
+    layers: &'a Layers,
+    removed: u32,
+}
+
+/// The pairs of one layer.
+struct Source<'a> {
+    /// 0 for the newest layer.
+    age: usize,
+    pairs: SourcePairs<'a>,
+}
+
+#[expect(clippy::large_enum_variant, reason = "each is in a box")]
+enum SourcePairs<'a> {
+    Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
+    Table(Cursor, Option<Run>),
+}
+
+/// Consecutive pairs of a table that are all removed.
+struct Run {
+    /// The first key, in the scan's direction.
+    from: Bytes,
+    passed: u32,
+    /// The latest of the removals.
+    index: u64,
+}
+
+enum Tombstones<'a> {
+    Tree(&'a Tree),
+    Table(Box<Cursor>),
+}
+
+impl<'a> MergedScan<'a> {
+    /// The keys from `start` up to but excluding `end`, in `tree` and the layers below it.
+    pub(in crate::kv) fn new(
+        (tree, layers): (&'a Tree, &'a Layers),
+        (start, end): (&'a [u8], Option<&'a [u8]>),
+        direction: Direction,
+    ) -> ReadResult<Self> {
+        let (sources, tombstones) = (Vec::new(), Vec::new());
+        let mut scan = Self { sources, tombstones, start, end, direction, layers, removed: 0 };
+        let frozen = layers.older.frozen.as_ref().map(|frozen| (&frozen.pairs, &frozen.tombstones));
+        for (age, (pairs, tombstones)) in [(tree, &layers.tombstones)].into_iter().chain(frozen).enumerate() {
+            let mut pairs: Box<dyn Iterator<Item = Located<'a>>> = match direction {
+                Direction::Ascending => Box::new(pairs.ascending(start)),
+                Direction::Descending => Box::new(pairs.descending(end)),
+            };
+            scan.sources.push(Box::new(Source { age, pairs: SourcePairs::Tree(pairs.next(), pairs) }));
+            scan.tombstones.extend(tombstones.page(start).map(|_| (age, Tombstones::Tree(tombstones))));
+        }
+        for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
+            if let Some(mut cursor) = scan.cursor(table, Part::Pairs) {
+                match (direction, end) {
+                    (Direction::Ascending, _) => cursor.seek(start)?,
+                    (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
+                    (Direction::Descending, None) => {}
+                }
+                scan.sources.push(Box::new(Source { age, pairs: SourcePairs::Table(cursor, None) }));
+            }
+            let tombstones = scan.cursor(table, Part::Tombstones);
+            scan.tombstones.extend(tombstones.map(|cursor| (age, Tombstones::Table(cursor.into()))));
+        }
+        scan.sources.retain(|source| source.key().is_some());
+        scan.sources.sort_by(|one, other| one.order(other, direction));
+        scan.skip_removed().map(|()| scan)
+    }
+
+    /// A cursor, if the part may have keys in the range.
+    fn cursor(&self, table: &Table, part: Part) -> Option<Cursor> {
+        let (first, last) = table.key_range(part)?;
+        let overlaps = **last >= *self.start && self.end.is_none_or(|end| **first < *end);
+        overlaps.then(|| Cursor::new(table.clone(), part, self.direction, self.layers.access))
+    }
+
+    /// The current key and its version; `None` at the end.
+    pub(in crate::kv) fn key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
+        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+            None => None,
+            Some(SourcePairs::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
+            Some(SourcePairs::Table(cursor, _)) => {
+                let version = cursor.version()?;
+                cursor.key().map(|key| (key, version))
+            }
+        })
+    }
+
+    /// The current pair; `None` at the end.
+    pub(in crate::kv) fn pair(&mut self) -> ReadResult<Option<Pair>> {
+        Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
+            None => None,
+            Some(SourcePairs::Tree(next, _)) => next.map(|(page, pair)| Pair {
+                key: Bytes::copy_from_slice(pair.key),
+                value: page.value(pair),
+                version: pair.version,
+            }),
+            Some(SourcePairs::Table(cursor, _)) => {
+                let (key, value) = cursor.shared()?;
+                Some(Pair { key, value, version: cursor.version()? })
+            }
+        })
+    }
+
+    pub(in crate::kv) fn is_at_end(&self) -> bool {
+        self.sources.is_empty()
+    }
+
+    /// Moves to the next pair.
+    pub(in crate::kv) fn step(&mut self) -> ReadResult<()> {
+        self.pass_key(None)?;
+        self.skip_removed()
+    }
+
+    fn skip_removed(&mut self) -> ReadResult<()> {
+        while let Some((first, key)) = self.sources.first().and_then(|first| Some((first, first.key()?))) {
+            let is_beyond = match self.direction {
+                Direction::Ascending => self.end.is_some_and(|end| key >= end),
+                Direction::Descending => key < self.start,
+            };
+            if is_beyond {
+                self.sources.clear();
+                break;
+            }
+            let mut newer = self.tombstones.iter_mut().take_while(|(age, _)| *age < first.age);
+            let Some(index) = newer.find_map(|(_, it)| it.removal_of(key).transpose()).transpose()? else {
+                break;
+            };
+            self.removed = self.removed.saturating_add(1);
+            if self.layers.access == Access::Cached && self.removed > CACHED_REMOVED_MAX {
+                return Err(TableError::NotCached);
+            }
+            // The entry at the current index may be a trial, or applied in part.
+            self.pass_key(Some(index).filter(|index| *index < self.layers.index))?;
+        }
+        Ok(())
+    }
+
+    /// Moves every layer that has the current key beyond it. `removal` is the index of the entry that has removed the key.
+    fn pass_key(&mut self, removal: Option<u64>) -> ReadResult<()> {
+        while matches!(&self.sources[..], [first, second, ..] if first.key() == second.key()) {
+            self.pass(1, removal)?;
+        }
+        self.pass(0, removal)
+    }
+
+    fn pass(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
+        let Some((source, later)) = self.sources.get_mut(at..).and_then(<[_]>::split_first_mut) else {
+            return Ok(());
+        };
+        match (&mut source.pairs, removal) {
+            (SourcePairs::Tree(next, rest), _) => *next = rest.next(),
+            (SourcePairs::Table(cursor, run), None) => {
+                *run = None;
+                cursor.step()?;
+            }
+            (SourcePairs::Table(cursor, run), Some(index)) => {
+                let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
+                let run = run.get_or_insert_with(|| Run { from: from(), passed: 0, index });
+                run.index = run.index.max(index);
+                run.pass(cursor, self.direction, self.layers.index)?;
+            }
+        }
+        if source.key().is_none() {
+            self.sources.remove(at);
+        } else {
+            let passed = later.iter().take_while(|other| other.order(source, self.direction).is_lt()).count();
+            self.sources[at..=at + passed].rotate_left(1);
+        }
+        Ok(())
+    }
+}
+
+impl Run {
+    /// Moves `cursor` beyond its removed pair, or beyond a noted range around it. `now` is the index of the state that is read.
+    fn pass(&mut self, cursor: &mut Cursor, direction: Direction, now: u64) -> ReadResult<()> {
+        let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
+        let noted =
+            self.passed.is_multiple_of(NOTED_EVERY / 2).then(|| table.removed_around(key, now)).flatten();
+        self.passed = self.passed.wrapping_add(1);
+        if let Some(RemovedRange { first, last, index }) = noted {
+            sometimes!("a scan jumped over removed pairs");
+            let (near, far) = if direction == Direction::Ascending { (first, last) } else { (last, first) };
+            if direction.order(&near, &self.from).is_lt() {
+                self.from = near;
+            }
+            self.index = self.index.max(index);
+            return seek_past(cursor, &far);
+        }
+        if self.passed.is_multiple_of(NOTED_EVERY) {
+            let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
+            let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
+            table.note_removed(RemovedRange { first, last, index: self.index });
+        }
+        cursor.step()
+    }
+}
+
+fn seek_past(cursor: &mut Cursor, key: &[u8]) -> ReadResult<()> {
+    cursor.seek(key)?;
+    if cursor.key() == Some(key) { cursor.step() } else { Ok(()) }
+}
+
+impl Source<'_> {
+    #[inline]
+    fn key(&self) -> Option<&[u8]> {
+        match &self.pairs {
+            SourcePairs::Tree(next, _) => next.map(|(_, pair)| pair.key),
+            SourcePairs::Table(cursor, _) => cursor.key(),
+        }
+    }
+
+    fn order(&self, other: &Self, direction: Direction) -> std::cmp::Ordering {
+        let (key, other_key) = (self.key().unwrap_or_default(), other.key().unwrap_or_default());
+        direction.order(key, other_key).then(self.age.cmp(&other.age))
+    }
+}
+
+impl Tombstones<'_> {
+    /// The index at which this layer has removed `key`. Keys are asked for in the scan's order.
+    fn removal_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
+        match self {
+            Self::Tree(tree) => Ok(tree.get(key).map(|(_, tombstone)| tombstone.version)),
+            Self::Table(cursor) => {
+                cursor.seek(key)?;
+                (cursor.key() == Some(key)).then(|| cursor.version()).transpose()
+            }
+        }
+    }
+}

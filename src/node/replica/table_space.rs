@@ -1,0 +1,101 @@
+//! What bounds a map with tables: its disk, and the memory for its TTLs.
+//!
+//! Deletes free space only through a merge, whose result needs room beside its inputs. So a leader keeps room for a merge of all
+//! tables, and without that refuses every write that stores a value, overwrites too. Deletes go on, and make that merge smaller.
+
+use std::time::Duration;
+
+use super::Replica;
+use crate::kv::Operation;
+use crate::wire::client::Refusal;
+use crate::wire::quota::QuotaSource;
+
+/// The automatic quota is this fraction of the disk: tables have up to one and a half times the map, and their merge needs it
+/// once more.
+const DISK_SHARE: u64 = 3;
+/// A write is refused for the disk only by a measurement that is at most this old.
+const MEASURED_WITHIN: Duration = Duration::from_millis(200);
+
+/// The most bytes of a table with these bytes of records, unless its keys are long.
+pub(super) fn file_bytes_for(record_bytes: u64) -> u64 {
+    record_bytes + record_bytes / 8
+}
+
+impl Replica {
+    /// The log has found this many bytes free. With tables, the jobs measure.
+    pub(super) fn note_free_bytes(&mut self, free: u64) {
+        if !self.map.has_tables() && free > 0 && free != self.disk.free_bytes {
+            self.tables.room.0 = Some(free);
+        }
+    }
+
+    /// The quota that the disk allows. It is rounded down, so that it does not follow every file of other programs.
+    pub(super) fn disk_quota(&self) -> Option<(u64, QuotaSource)> {
+        let room = self.tables.room.0.filter(|room| *room > 0)?;
+        let space = room & u64::MAX << room.ilog2().saturating_sub(6);
+        Some((space / DISK_SHARE, QuotaSource::Disk { space }))
+    }
+
+    /// Whether the map may move to tables. On a smaller disk no delete could ever be written.
+    pub(super) fn has_room_for_first_table(&self) -> bool {
+        self.tables.room.0.is_none_or(|room| room / 2 > file_bytes_for(self.map.live_record_bytes()))
+    }
+
+    /// Whether the disk lacks room for the two trees, the log, and a merge of all tables.
+    pub(super) fn is_short_of_room(&self) -> bool {
+        let trees = self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes());
+        let log = self.log_bound().unwrap_or(0).min(self.map.footprint());
+        let needed = self.table_bytes() + file_bytes_for(self.map.live_record_bytes()) + trees + log;
+        self.tables.room.0.is_some_and(|room| room < needed)
+    }
+
+    /// Whether a refusal may rest on what is known of the disk. If not, the disk is measured, and the client tries again.
+    pub(super) fn check_measured(&mut self, now: Duration) -> Result<(), Refusal> {
+        let is_fresh =
+            now.saturating_sub(self.tables.room.1) < MEASURED_WITHIN && self.tables.room.1 > Duration::ZERO;
+        self.tables.wants_sweep |= !is_fresh && !self.tables.is_sweeping;
+        if is_fresh { Ok(()) } else { Err(Refusal::Busy) }
+    }
+
+    /// Whether this leader may propose a write to its map with tables. Returns the most memory that the write adds in TTLs.
+    pub(super) fn check_table_space(
+        &mut self,
+        now: Duration,
+        operation: Operation<'_>,
+    ) -> Result<u64, Refusal> {
+        if self.is_short_of_room() && operation.stores_values() {
+            self.check_measured(now)?;
+            return Err(self.refusal_for_room());
+        }
+        let growth = self.map.ttl_growth(operation);
+        let (used, quota) =
+            (self.map.ttl_bytes(), self.tables.sizes.ttl_bytes << u32::from(operation.is_lock()));
+        if growth == 0 || used + self.accounting.reserved_for_ttls() + growth <= quota {
+            return Ok(growth);
+        }
+        sometimes!("a TTL was refused for its memory");
+        Err(if used + growth <= quota {
+            Refusal::Busy
+        } else {
+            Refusal::AtQuota { used, quota, set_by: QuotaSource::Ttls }
+        })
+    }
+
+    /// `Busy` while a merge may make room.
+    fn refusal_for_room(&mut self) -> Refusal {
+        let live = self.tables.recorded.live_bytes;
+        let fits = self.tables.room.0.is_some_and(|room| room >= self.table_bytes() + file_bytes_for(live));
+        let is_pinned = !self.tables.retired.is_empty() && !self.tables.is_sweeping;
+        let may_merge =
+            fits && !is_pinned && self.tables.merges.is_at_rest() && self.superseded_bytes() > live / 16;
+        if may_merge {
+            self.tables.merges.want_all(self.tables.recorded.index);
+        }
+        if may_merge || self.tables.merges.is_running() || self.snapshot.is_writing() && !self.is_disk_full()
+        {
+            return Refusal::Busy;
+        }
+        sometimes!("a write was refused to keep room for a merge");
+        Refusal::NoSpace
+    }
+}

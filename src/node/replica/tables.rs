@@ -1,0 +1,269 @@
+//! The life of a large map's tables: when the tree is frozen, which snapshot is recorded, and when replaced tables are unlinked and
+//! closed. [`merges`](super::merges) decides what is merged, and [`table_space`](super::table_space) what the disk has room for.
+
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use raftmap_storage::table::Table;
+use raftmap_storage::types::{Batch, Index};
+
+use super::merges::Merges;
+use super::{Host, Job, Replica};
+use crate::kv::StateMachine;
+use crate::node::tables::jobs::{TableEvent, TableJob};
+use crate::node::tables::sizes::TableSizes;
+use crate::raft::BatchNumber;
+
+/// What a replica knows of its tables, besides the map's layers.
+#[derive(Debug)]
+pub(super) struct Tables {
+    pub(super) sizes: TableSizes,
+    /// The memory that the sizes were last derived from.
+    memory: Option<u64>,
+    /// The newest snapshot, written or installed.
+    latest: Covered,
+    /// It holds all pairs, although the map has them in a table.
+    has_whole_snapshot: bool,
+    /// The snapshots whose records are on their way to the disk.
+    submitted: VecDeque<(BatchNumber, Covered)>,
+    /// The snapshot that a restart would begin from.
+    pub(super) recorded: Covered,
+    /// The map as of the snapshot that is being written.
+    writing: Covered,
+    pub(super) merges: Merges,
+    /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
+    pub(super) retired: Vec<Table>,
+    /// Whether the directory has had tables since the start.
+    has_files: bool,
+    pub(super) wants_sweep: bool,
+    pub(super) is_sweeping: bool,
+    /// The bytes that the disk has for tables, if known, and when that was measured.
+    pub(super) room: (Option<u64>, Duration),
+}
+
+/// The map at the index of a snapshot.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Covered {
+    pub(super) index: Index,
+    has_tables: bool,
+    /// See [`StateMachine::live_record_bytes`].
+    pub(super) live_bytes: u64,
+}
+
+impl Covered {
+    fn of(map: &StateMachine) -> Self {
+        Self { index: map.applied_index(), has_tables: map.has_tables(), live_bytes: map.live_record_bytes() }
+    }
+}
+
+impl Tables {
+    /// `map` is at the recorded snapshot.
+    pub(super) fn new(sizes: TableSizes, map: &StateMachine) -> Self {
+        let recorded = Covered::of(map);
+        Self {
+            sizes,
+            memory: None,
+            latest: recorded,
+            has_whole_snapshot: false,
+            submitted: VecDeque::new(),
+            recorded,
+            writing: recorded,
+            merges: Merges::default(),
+            retired: Vec::new(),
+            has_files: map.has_tables(),
+            wants_sweep: false,
+            is_sweeping: false,
+            room: (None, Duration::ZERO),
+        }
+    }
+
+    /// A snapshot of `map` is taken.
+    pub(super) fn taken(&mut self, map: &StateMachine) {
+        self.writing = Covered::of(map);
+        self.has_files |= map.has_tables();
+    }
+
+    /// That snapshot is written, and is the newest.
+    pub(super) fn written(&mut self) {
+        (self.latest, self.has_whole_snapshot) = (self.writing, false);
+    }
+
+    /// A leader's snapshot has arrived as `map`, which may have a table of its own.
+    pub(super) fn arrived(&mut self, map: &StateMachine) {
+        self.has_files |= map.has_tables();
+    }
+
+    /// `map` has replaced the replica's.
+    pub(super) fn installed(&mut self, map: &StateMachine) {
+        (self.latest, self.has_whole_snapshot) = (Covered::of(map), map.has_tables());
+    }
+
+    #[inline]
+    pub(super) fn submitted(&mut self, number: BatchNumber, batch: &Batch) {
+        if batch.snapshot.is_some_and(|mark| mark.snapshot.position.index == self.latest.index) {
+            self.submitted.push_back((number, self.latest));
+        }
+    }
+
+    #[inline]
+    pub(super) fn durable(&mut self, through: BatchNumber) {
+        while let Some((_, covered)) =
+            self.submitted.front().copied().filter(|(number, _)| *number <= through)
+        {
+            self.submitted.pop_front();
+            self.wants_sweep |= self.has_files;
+            self.recorded = covered;
+            self.merges.reconsider();
+        }
+    }
+
+    /// Follows the node's memory limit.
+    pub(super) fn set_memory(&mut self, memory: Option<u64>) {
+        if self.sizes.follows_memory
+            && memory.is_some()
+            && std::mem::replace(&mut self.memory, memory) != memory
+        {
+            let sizes = TableSizes { readers: self.sizes.readers, ..TableSizes::for_memory(memory) };
+            self.wants_sweep |= self.has_files && sizes != self.sizes;
+            self.sizes = sizes;
+        }
+    }
+}
+
+impl Replica {
+    /// Sets what the start has found: the bytes that the disk has for tables, and whether it has built a table from the snapshot.
+    pub fn found_tables(&mut self, room: Option<u64>, is_built: bool) {
+        (self.tables.room.0, self.tables.has_whole_snapshot) = (room, is_built);
+    }
+
+    pub(super) fn is_alone(&self) -> bool {
+        self.raft.configuration().named().count() == 1
+    }
+
+    /// Whether the map has tables, or may move to them. In a cluster that waits until no member needs a way back to 0.3.0.
+    pub(super) fn may_have_tables(&self) -> bool {
+        let is_allowed = || self.is_alone() || self.raft.settled_configuration().cluster_version.has_tables();
+        self.map.has_tables()
+            || self.config.max_raft_state.is_some()
+                && self.tables.sizes.map_bytes < u64::MAX / 4
+                && is_allowed()
+    }
+
+    /// Whether the next snapshot writes a table.
+    #[inline]
+    pub(super) fn needs_tables(&self) -> bool {
+        let footprint = self.map.footprint();
+        self.map.has_tables()
+            || footprint > self.tables.sizes.map_bytes
+                && self.may_have_tables()
+                && self.has_room_for_first_table()
+    }
+
+    /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
+    pub(super) fn tree_bytes_max(&self) -> u64 {
+        let TableSizes { map_bytes, tree_bytes, .. } = self.tables.sizes;
+        let usual =
+            if self.map.has_tables() { tree_bytes + tree_bytes / 2 } else { map_bytes + map_bytes / 8 };
+        if self.is_disk_full() { usual.saturating_add(tree_bytes.saturating_mul(3)) } else { usual }
+    }
+
+    /// Whether applying waits until the tree is frozen. One that a snapshot was loaded into cannot be before its next entry.
+    #[inline]
+    pub(super) fn is_tree_full(&self) -> bool {
+        self.needs_tables()
+            && self.map.tree_bytes() >= self.tree_bytes_max()
+            && self.map.applied_index() > self.tables.latest.index
+    }
+
+    /// Whether the map needs a snapshot, however short the log is.
+    pub(super) fn is_table_due(&self) -> bool {
+        let (sizes, latest) = (&self.tables.sizes, self.tables.latest);
+        let shrunk = latest.live_bytes.saturating_sub(self.map.live_record_bytes());
+        // A snapshot also writes all sessions and TTLs, which is worth it only after as much log.
+        let outweighs_snapshot = self.raft.raft_state_bytes() > self.snapshot.bytes();
+        !self.map.has_tables()
+            || self.map.tree_bytes() >= sizes.tree_bytes
+            || self.map.table_lookups() >= sizes.lookups && outweighs_snapshot
+            || shrunk > (latest.live_bytes / 8).max(sizes.slack_bytes)
+            // The snapshot of a leader or of a map in memory takes the space of the pairs a second time.
+            || self.tables.has_whole_snapshot && sizes.merges
+    }
+
+    /// Freezes the tree for the snapshot that is taken next.
+    pub(super) fn freeze(&mut self, host: &mut impl Host) {
+        if !self.map.has_tables() {
+            sometimes!("a map moved to tables");
+            tracing::info!(
+                bytes = self.map.footprint(),
+                "the map has outgrown its memory, and goes on in tables on disk"
+            );
+        }
+        self.withdraw(host);
+        self.map.freeze();
+    }
+
+    pub(super) fn on_table_event(&mut self, now: Duration, event: TableEvent, host: &mut impl Host) {
+        match event {
+            TableEvent::Flushed(table) => self.flushed(table, host),
+            TableEvent::Applied(result) => self.backlog.returned(result),
+            TableEvent::Read(ticket, result) => self.cold_read_ended(now, ticket, result, host),
+            TableEvent::Tried(ticket, result) => self.trial_ended(now, ticket, result, host),
+            TableEvent::Merged(inputs, merged) => self.merged(inputs, merged, host),
+            TableEvent::Swept(room) => {
+                (self.tables.is_sweeping, self.tables.room) = (false, (room, now));
+                self.tables.merges.reconsider();
+                self.tend_quota();
+            }
+        }
+    }
+
+    fn flushed(&mut self, table: Table, host: &mut impl Host) {
+        // Or the end of the loan would free the tree on this thread.
+        self.withdraw(host);
+        let Some(frozen) = self.map.replace_frozen(&table) else { return self.retire([table]) };
+        self.snapshot.flushed();
+        self.counts.tables_written += 1;
+        self.read_snapshots.tree_was_written(&frozen, &self.map, self.tables.sizes.held_tree_bytes);
+        host.start(Job::Tables(TableJob::Discard(frozen)));
+    }
+
+    pub(super) fn retire(&mut self, tables: impl IntoIterator<Item = Table>) {
+        let before = self.tables.retired.len();
+        self.tables.retired.extend(tables);
+        self.tables.wants_sweep |= self.tables.retired.len() > before;
+    }
+
+    /// Starts the merges and the sweep that are due.
+    #[inline]
+    pub(super) fn tend_tables(&mut self, host: &mut impl Host) {
+        if self.tables.has_files || self.tables.wants_sweep {
+            self.sweep(host);
+            self.start_merges(host);
+        }
+    }
+
+    fn sweep(&mut self, host: &mut impl Host) {
+        let held = |tables: &Tables| tables.retired.iter().filter(|table| table.is_shared()).count();
+        if held(&self.tables) > self.tables.sizes.tables && self.read_snapshots.release_oldest() {
+            sometimes!("a read snapshot held too many tables");
+        }
+        let tables = &mut self.tables;
+        if tables.is_sweeping || !tables.wants_sweep && held(tables) == tables.retired.len() {
+            return;
+        }
+        let retired = tables.retired.extract_if(.., |table| !table.is_shared()).collect();
+        let (Covered { index, has_tables, .. }, cache_bytes) = (tables.recorded, tables.sizes.cache_bytes);
+        host.start(Job::Tables(TableJob::Sweep {
+            recorded: index.0,
+            needs_tables: has_tables,
+            retired,
+            cache_bytes,
+        }));
+        (tables.wants_sweep, tables.is_sweeping) = (false, true);
+    }
+
+    /// The bytes of the table files.
+    pub(super) fn table_bytes(&self) -> u64 {
+        self.map.tables().iter().map(Table::file_bytes).sum()
+    }
+}

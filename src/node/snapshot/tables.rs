@@ -1,0 +1,97 @@
+//! The snapshots of a map with tables. Such a snapshot is a table of the frozen tree, and a small file with the sessions and the
+//! TTLs. Tables never travel: a member is sent the whole map in the form that every release reads, and builds its own.
+
+use std::path::Path;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::{Reader, SnapshotError, Writer as SnapshotWriter};
+use raftmap_storage::table::{Table, TableDir, TableName, Writer};
+
+use super::jobs::{LoadError, as_named};
+use crate::kv::{Frozen, Restore, StateMachine};
+
+/// Writes a frozen tree, even an empty one: the tables must cover every index.
+pub(super) fn flush<F: Fs>(dir: &TableDir<F>, frozen: &Frozen) -> Result<Table, SnapshotError> {
+    let mut writer = dir.create(frozen.name(), frozen.horizon())?;
+    frozen.records().try_for_each(|record| writer.add(record))?;
+    writer.publish()
+}
+
+/// Whether a snapshot leaves its pairs to tables.
+///
+/// # Errors
+/// Its first chunk cannot be read.
+pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
+    Ok(reader.content().next().transpose()?.is_some_and(|start| Restore::needs_tables(&start)))
+}
+
+/// The map of a snapshot whose pairs are in `tables`, oldest first.
+///
+/// # Errors
+/// See [`LoadError`].
+pub fn map_on(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, LoadError> {
+    let mut restore = Restore::for_tables();
+    reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
+    as_named(restore.finish_on(tables)?, reader)
+}
+
+/// Builds one table from a snapshot that holds all pairs, as its content is read.
+pub(in crate::node) struct Spilling<F: Fs> {
+    restore: Restore,
+    /// The first error, once there is one.
+    writer: Result<Writer<F>, SnapshotError>,
+}
+
+impl<F: Fs> Spilling<F> {
+    pub(in crate::node) fn new(dir: &TableDir<F>, index: u64) -> Self {
+        sometimes!("a snapshot was loaded into a table");
+        Self {
+            restore: Restore::for_tables(),
+            writer: dir.receive(TableName { after: 0, through: index }, 0),
+        }
+    }
+
+    /// Takes the next chunk. [`Spilling::finish`] reports any error.
+    pub(in crate::node) fn feed(&mut self, content: &[u8]) {
+        let writer = &mut self.writer;
+        let _reported_at_the_end = self.restore.feed_passing(content, |record| {
+            if let Ok(Err(error)) = writer.as_mut().map(|writer| writer.add(record)) {
+                *writer = Err(error);
+            }
+        });
+    }
+
+    /// Publishes the table, if the content is that of the whole map at `index`.
+    pub(in crate::node) fn finish(self, reader: &Reader) -> Result<StateMachine, LoadError> {
+        let (writer, position) = (self.writer?, self.restore.check_whole()?);
+        if position != reader.id().position {
+            return Err(LoadError::OtherPosition { name: reader.id().position, found: position });
+        }
+        Ok(self.restore.finish_on(vec![writer.publish()?])?)
+    }
+}
+
+/// The snapshot to send to a member: `reader` itself, or a temporary file with all pairs if those are in `tables`.
+///
+/// # Errors
+/// See [`LoadError`]. `None`: `is_cancelled` has become true.
+pub fn whole<F: Fs>(
+    (fs, dir): (&F, &Path),
+    reader: Reader,
+    tables: Vec<Table>,
+    is_cancelled: impl Fn() -> bool,
+) -> Result<Option<Reader>, LoadError> {
+    if !needs_tables(&reader)? {
+        return Ok(Some(reader));
+    }
+    sometimes!("a snapshot for a member was written from tables");
+    let image = map_on(&reader, tables)?.image();
+    let mut writer = SnapshotWriter::with_roster(fs.clone(), dir, reader.header().clone(), reader.roster())?;
+    for chunk in image.into_chunks() {
+        if is_cancelled() {
+            return Ok(None);
+        }
+        writer.write(&chunk.map_err(SnapshotError::from)?)?;
+    }
+    Ok(Some(writer.into_reader()?))
+}

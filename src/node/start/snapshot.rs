@@ -1,0 +1,60 @@
+//! The map at the recorded snapshot: in memory, or on the directory's tables.
+
+use std::sync::Arc;
+
+use raftmap_storage::OpenError;
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::Reader;
+use raftmap_storage::table::TableDir;
+use raftmap_storage::types::{ClusterId, SnapshotId};
+
+use crate::config::NodeConfig;
+use crate::kv::StateMachine;
+use crate::node::StartError;
+use crate::node::snapshot::jobs::{self, LoadError};
+use crate::node::snapshot::tables::{self, Spilling};
+use crate::node::stop::chain;
+use crate::raft::membership::configuration::Configuration;
+
+/// A snapshot's content.
+pub(super) struct Loaded {
+    pub(super) configuration: Arc<Configuration>,
+    pub(super) map: StateMachine,
+    /// The snapshot holds all pairs, and a table was built from it.
+    pub(super) has_built_table: bool,
+}
+
+/// Loads a snapshot that was verified when its directory was opened, and unlinks the tables that it does not need. One with more
+/// than `map_bytes` of pairs, as a node with more memory or an earlier release has left it, goes into a table.
+pub(super) fn load<F: Fs>(
+    (fs, dir): (&F, &TableDir<F>),
+    config: &NodeConfig,
+    (snapshot, cluster): (&SnapshotId, ClusterId),
+    map_bytes: u64,
+) -> Result<Loaded, StartError> {
+    let load = || {
+        let (reader, index) = (Reader::open_verified(fs, &config.dir, snapshot)?, snapshot.position.index.0);
+        let configuration = jobs::own_configuration(&reader, cluster)?;
+        if tables::needs_tables(&reader)? {
+            let map = tables::map_on(&reader, dir.recover(index)?)?;
+            return Ok(Loaded { configuration, map, has_built_table: false });
+        }
+        dir.recover(0)?;
+        let is_allowed = configuration.named().count() == 1 || configuration.cluster_version.has_tables();
+        let has_room = || dir.room().is_none_or(|room| room > snapshot.length + snapshot.length / 8);
+        if snapshot.length <= map_bytes || !is_allowed || config.max_raft_state.is_none() || !has_room() {
+            return Ok(Loaded { configuration, map: jobs::map_of(&reader)?, has_built_table: false });
+        }
+        tracing::info!(
+            bytes = snapshot.length,
+            "the map is larger than this node's memory allows, and moves to a table on disk"
+        );
+        let mut spilling = Spilling::new(dir, index);
+        reader.content().try_for_each(|chunk| chunk.map(|chunk| spilling.feed(&chunk)))?;
+        Ok(Loaded { configuration, map: spilling.finish(&reader)?, has_built_table: true })
+    };
+    load().map_err(|error| match error {
+        LoadError::File(error) => OpenError::of_snapshot(error, &config.dir, snapshot.position).into(),
+        error => StartError::Snapshot(chain(&error)),
+    })
+}

@@ -1,0 +1,132 @@
+//! The jobs on tables, and their results. The node's threads and the simulator run the same code.
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::{Table, TableDir, Tombstones};
+
+use crate::clerk::machine::Lent;
+use crate::kv::{self, Frozen, Growth, ReadResult, StateMachine};
+use crate::node::host::Input;
+use crate::node::replica::{AppliedBatch, ApplyBatch, BatchError};
+use crate::node::stop::{StopReason, chain};
+use crate::wire::client::{Answer, Query};
+
+/// Work that may wait for the disk. None may wait for a job of another kind.
+#[derive(Debug)]
+pub enum TableJob {
+    /// Apply entries to a clone of the map, and report [`TableEvent::Applied`]. One runs at a time.
+    Apply(Box<ApplyBatch>),
+    /// Answer a query that the cache could not, and report [`TableEvent::Read`].
+    Read {
+        /// Identifies the result.
+        ticket: u64,
+        /// The state to read, which blocks.
+        state: Box<Lent>,
+        /// What to read.
+        query: Query,
+    },
+    /// Find out what a write near the quota would add, and report [`TableEvent::Tried`].
+    Try {
+        /// Identifies the result.
+        ticket: u64,
+        /// The state to read, which blocks.
+        map: Box<StateMachine>,
+        /// The write.
+        request: kv::Request,
+    },
+    /// Merge tables, and report [`TableEvent::Merged`]. Two run at a time.
+    Merge {
+        /// Consecutive tables, oldest first.
+        inputs: Vec<Table>,
+        /// The index of the snapshot whose record is durable.
+        recorded: u64,
+        /// Which tombstones stay.
+        tombstones: Tombstones,
+    },
+    /// Give space back and measure it, and report [`TableEvent::Swept`]. One runs at a time.
+    Sweep {
+        /// The index of the snapshot whose record is durable.
+        recorded: u64,
+        /// Whether the map had tables at that index.
+        needs_tables: bool,
+        /// Replaced tables that no reader holds, to be closed.
+        retired: Vec<Table>,
+        /// The size that the block cache is to have.
+        cache_bytes: u64,
+    },
+    /// Free a tree whose table is written.
+    Discard(Frozen),
+}
+
+/// The result of work on tables.
+#[derive(Debug)]
+pub enum TableEvent {
+    /// A frozen tree is durable as this table. The result of its snapshot follows.
+    Flushed(Table),
+    /// See [`TableJob::Apply`].
+    Applied(Box<Result<AppliedBatch, BatchError>>),
+    /// See [`TableJob::Read`]. `None`: the read snapshot is not held.
+    Read(u64, ReadResult<Option<Answer>>),
+    /// See [`TableJob::Try`].
+    Tried(u64, ReadResult<Growth>),
+    /// See [`TableJob::Merge`]: the inputs, and what replaces them. `None`: nothing does, as after a lack of space.
+    Merged(Vec<Table>, Option<Table>),
+    /// See [`TableJob::Sweep`], and [`TableDir::room`].
+    Swept(Option<u64>),
+}
+
+/// What a job may ask of the thread that runs it.
+pub trait Runner {
+    /// Whether the node is stopping.
+    fn is_cancelled(&self) -> bool;
+    /// May bring into the cache what writes of these keys will read, several at once.
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>);
+}
+
+impl TableJob {
+    /// Does the work, and returns the input for the replica.
+    pub fn run<F: Fs>(self, dir: &TableDir<F>, runner: &impl Runner) -> Option<Input> {
+        let event = match self {
+            Self::Apply(batch) => {
+                TableEvent::Applied(batch.run(|map, keys| runner.read_ahead(map, keys)).into())
+            }
+            Self::Read { ticket, state, query } => {
+                TableEvent::Read(ticket, state.answer(&query, Default::default))
+            }
+            Self::Try { ticket, map, request } => TableEvent::Tried(ticket, map.growth(&request)),
+            Self::Merge { inputs, recorded, tombstones } => {
+                match dir.merge(&inputs, recorded, tombstones, || runner.is_cancelled()) {
+                    Ok(merged) => TableEvent::Merged(inputs, merged),
+                    Err(error) if stops_node(&error) => return Some(Input::Failed(stop_reason(&error))),
+                    Err(error) => {
+                        tracing::warn!(error = chain(&error), "tables could not be merged; trying again");
+                        TableEvent::Merged(inputs, None)
+                    }
+                }
+            }
+            Self::Sweep { recorded, needs_tables, retired, cache_bytes } => {
+                match dir.unlink_obsolete(recorded, needs_tables) {
+                    Ok(()) => {}
+                    Err(error) if error.is_final() => return Some(Input::Failed(stop_reason(&error))),
+                    Err(error) => {
+                        tracing::warn!(error = chain(&error), "obsolete tables could not be unlinked")
+                    }
+                }
+                drop(retired);
+                dir.cache().resize(cache_bytes);
+                TableEvent::Swept(dir.room())
+            }
+            Self::Discard(_frozen) => return None,
+        };
+        Some(Input::Tables(event))
+    }
+}
+
+/// Whether the disk has failed, or a table is damaged. A damaged table is never skipped: older values would return.
+pub(in crate::node) fn stops_node(error: &SnapshotError) -> bool {
+    error.is_final() || matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
+}
+
+pub(in crate::node) fn stop_reason(error: &dyn std::error::Error) -> StopReason {
+    StopReason::Storage(chain(error))
+}

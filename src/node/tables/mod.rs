@@ -1,0 +1,5 @@
+//! The work on a large map's tables that runs outside the replica's task: cold reads, batches of entries, merges and unlinks.
+
+pub mod jobs;
+pub mod sizes;
+pub(super) mod threads;

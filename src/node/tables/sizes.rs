@@ -1,0 +1,95 @@
+//! How a node divides its memory once the map has outgrown it, and the other bounds of its tables.
+//!
+//! Memory has three shares, each as large as the [automatic quota](automatic_quota). A map in memory uses them for itself and two
+//! copies. With tables, one is the block cache, one holds the tree and the frozen tree, and one is for TTLs and for the trees that
+//! read snapshots and backups keep.
+
+use raftmap_storage::table::BLOCK_BYTES;
+
+use crate::node::replica::automatic_quota;
+
+/// The share of a node that knows no limit on its memory, and finds tables in its directory.
+const SHARE_UNKNOWN: u64 = 256 << 20;
+/// A larger tree makes a restart slow, and saves few merges.
+const TREE_BYTES_MAX: u64 = 128 << 20;
+const LOG_BYTES_MIN: u64 = 1 << 20;
+const SLACK_BYTES_MAX: u64 = 16 << 20;
+/// Each concurrent cold read may hold a response of two mebibytes, and its thread a heap of its own.
+const MEMORY_PER_READER: u64 = 16 << 20;
+const READERS_MAX: usize = 16;
+
+/// The bounds of a node's tables. Sizes are in bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct TableSizes {
+    /// A map whose footprint exceeds this moves to tables.
+    pub map_bytes: u64,
+    /// The tree is frozen at this size. Applying waits at one and a half times as much.
+    pub tree_bytes: u64,
+    /// The tree is also frozen once its writes have looked up this many keys in tables, which bounds a restart.
+    pub lookups: u64,
+    /// The log's bound, if the configured one is higher. A restart applies the whole log to the tree.
+    pub log_bytes: u64,
+    /// The size of the block cache.
+    pub cache_bytes: u64,
+    /// The memory of all TTLs, beyond which new ones are refused. Locks may have twice as much.
+    pub ttl_bytes: u64,
+    /// The written trees that read snapshots may keep.
+    pub held_tree_bytes: u64,
+    /// The size of a block.
+    pub block_bytes: usize,
+    /// With this many tables, snapshots wait for merges.
+    pub tables: usize,
+    /// Superseded records of this size are not worth a merge.
+    pub slack_bytes: u64,
+    /// The cold reads that run at once. As many threads read ahead for a batch of entries.
+    pub readers: usize,
+    /// A batch of entries ends once it has this many keys.
+    pub batch_keys: usize,
+    /// Whether the sizes follow the node's memory when its limit changes.
+    pub follows_memory: bool,
+    /// Whether tables are merged.
+    pub merges: bool,
+}
+
+impl TableSizes {
+    /// The sizes for a node with this much memory. Without a limit, a map never moves to tables.
+    pub fn for_memory(memory: Option<u64>) -> Self {
+        let share = memory.map_or(SHARE_UNKNOWN, automatic_quota);
+        let tree_bytes = (share / 3).min(TREE_BYTES_MAX);
+        Self {
+            // The eighth is more than the headroom: a map within its automatic quota stays in memory.
+            map_bytes: memory.map_or(u64::MAX, |_| share + share / 8),
+            tree_bytes,
+            lookups: 16_384,
+            log_bytes: (2 * tree_bytes).max(LOG_BYTES_MIN),
+            cache_bytes: share,
+            ttl_bytes: share / 2,
+            held_tree_bytes: share + share / 4,
+            block_bytes: BLOCK_BYTES,
+            tables: 96,
+            slack_bytes: tree_bytes.min(SLACK_BYTES_MAX),
+            readers: memory
+                .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
+            batch_keys: 1_024,
+            follows_memory: memory.is_some(),
+            merges: true,
+        }
+    }
+
+    /// These sizes for a directory whose writes stay in memory, where writing a table would free none.
+    #[must_use]
+    pub fn read_only(self) -> Self {
+        let never = u64::MAX / 4;
+        let (map_bytes, tree_bytes, lookups, log_bytes, slack_bytes) = (never, never, never, never, never);
+        Self {
+            map_bytes,
+            tree_bytes,
+            lookups,
+            log_bytes,
+            slack_bytes,
+            follows_memory: false,
+            merges: false,
+            ..self
+        }
+    }
+}

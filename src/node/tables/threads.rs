@@ -1,0 +1,144 @@
+//! The threads for the jobs on tables. A job gets an idle thread or a new one, and never waits behind another: the replica bounds
+//! how many are out. A map without tables has none of these threads, and each ends after a second without work.
+
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex};
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::table::TableDir;
+
+use super::jobs::{Runner, TableJob};
+use crate::kv::StateMachine;
+use crate::node::host::Input;
+use crate::node::io::inbox::Lane;
+use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
+use crate::node::shared::{Shared, lock};
+use crate::node::stop::StopReason;
+
+/// The keys that a thread takes at once when it reads ahead. Neighbours often share a block.
+const KEYS_AT_ONCE: usize = 4;
+
+type Task = Box<dyn FnOnce() -> Option<Input> + Send>;
+
+/// Runs the jobs on one node's tables.
+#[derive(Clone)]
+pub(in crate::node) struct TableThreads(Arc<Pools>);
+
+struct Pools {
+    /// Apart from the others, so that all pages of the tree come from one thread's heap.
+    apply: Pool,
+    reads: Pool,
+    /// Merges, unlinks, and whatever reads the whole map.
+    long: Pool,
+    /// How many more threads may read ahead.
+    spare_readers: AtomicUsize,
+    is_stopping: AtomicBool,
+    shared: Arc<Shared>,
+}
+
+struct Pool {
+    name: &'static str,
+    /// Each with whether it has a task. `None` once the node has stopped.
+    workers: Mutex<Option<Vec<PoolWorker>>>,
+}
+
+struct PoolWorker {
+    tasks: Arc<WorkSender<Task>>,
+    is_busy: Arc<AtomicBool>,
+    end: WorkerEnd,
+}
+
+impl TableThreads {
+    /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
+    pub(in crate::node) fn new(shared: Arc<Shared>, readers: usize) -> Self {
+        let [apply, reads, long] = ["raftmap-apply", "raftmap-read", "raftmap-tables"]
+            .map(|name| Pool { name, workers: Mutex::new(Some(Vec::new())) });
+        let (spare_readers, is_stopping) = (readers.saturating_sub(1).into(), false.into());
+        Self(Arc::new(Pools { apply, reads, long, spare_readers, is_stopping, shared }))
+    }
+
+    pub(in crate::node) fn start<F: Fs>(&self, job: TableJob, dir: &Arc<TableDir<F>>) {
+        let pool = match job {
+            TableJob::Apply(_) => &self.0.apply,
+            TableJob::Read { .. } | TableJob::Try { .. } => &self.0.reads,
+            TableJob::Merge { .. } | TableJob::Sweep { .. } | TableJob::Discard(_) => &self.0.long,
+        };
+        let (threads, dir) = (self.clone(), dir.clone());
+        pool.run(Box::new(move || job.run(&dir, &threads)), &self.0.shared);
+    }
+
+    /// Runs work that reads the whole map.
+    pub(in crate::node) fn start_long(&self, work: impl FnOnce() -> Option<Input> + Send + 'static) {
+        self.0.long.run(Box::new(work), &self.0.shared);
+    }
+
+    /// Cancels the long jobs, and waits for all. Returns whether one has panicked.
+    pub(in crate::node) fn join(&self) -> bool {
+        self.0.is_stopping.store(true, Ordering::Relaxed);
+        let workers = [&self.0.apply, &self.0.reads, &self.0.long].map(|pool| lock(&pool.workers).take());
+        let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.end).collect();
+        ends.into_iter().fold(false, |has_panicked, end| end.join() | has_panicked)
+    }
+}
+
+impl Runner for TableThreads {
+    fn is_cancelled(&self) -> bool {
+        self.0.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// This thread reads too, and waits for no other: the reads that are left over are at worst repeated.
+    fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>) {
+        let helpers = keys.len().div_ceil(KEYS_AT_ONCE).saturating_sub(1);
+        if helpers == 0 {
+            return;
+        }
+        let work = Arc::new((map.without_sessions(), keys, AtomicUsize::new(0)));
+        let read = |(map, keys, next): &(StateMachine, Vec<Vec<u8>>, AtomicUsize)| {
+            while let Some(some) = keys.chunks(KEYS_AT_ONCE).nth(next.fetch_add(1, Ordering::Relaxed)) {
+                some.iter().for_each(|key| map.read_ahead(key));
+            }
+        };
+        let take = |spare: usize| spare.checked_sub(1);
+        for _ in 0..helpers {
+            if self.0.spare_readers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
+                break;
+            }
+            let (work, pools) = (work.clone(), self.0.clone());
+            let help = move || {
+                read(&work);
+                pools.spare_readers.fetch_add(1, Ordering::Relaxed);
+                None
+            };
+            self.0.reads.run(Box::new(help), &self.0.shared);
+        }
+        read(&work);
+    }
+}
+
+impl Pool {
+    fn run(&self, task: Task, shared: &Arc<Shared>) {
+        let tasks = lock(&self.workers).as_mut().and_then(|workers| {
+            let idle = workers.iter().find(|worker| !worker.is_busy.swap(true, Ordering::AcqRel));
+            idle.map(|worker| worker.tasks.clone()).or_else(|| {
+                workers.push(self.new_worker(shared.clone())?);
+                workers.last().map(|worker| worker.tasks.clone())
+            })
+        });
+        tasks.inspect(|tasks| tasks.send(task));
+    }
+
+    /// A worker that counts as busy.
+    fn new_worker(&self, shared: Arc<Shared>) -> Option<PoolWorker> {
+        let is_busy = Arc::new(AtomicBool::new(true));
+        let flag = is_busy.clone();
+        let run = move |task: Task| {
+            let panicked = |_| Some(Input::Failed(StopReason::Thread("a job on the tables".into())));
+            let input = std::panic::catch_unwind(std::panic::AssertUnwindSafe(task)).unwrap_or_else(panicked);
+            // First, so that the job that this result leads to finds the thread.
+            flag.store(false, Ordering::Release);
+            let _stopping = input.map(|input| shared.inbox.push(Lane::Own, input));
+        };
+        let (tasks, end) = worker::start(self.name, Threading::OnDemand, run).ok()?;
+        Some(PoolWorker { tasks: tasks.into(), is_busy, end })
+    }
+}

@@ -1,0 +1,209 @@
+//! A private map that is larger than its memory: every call goes on, across restarts, in bounded space.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::blocking::Map;
+use raftmap::cluster::QuotaSource;
+use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction, restore};
+
+/// A map moves to tables at 384 KiB under this limit.
+const MEMORY: u64 = 2 << 20;
+const PAIRS: u32 = 6_000;
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+fn options() -> OpenOptions {
+    OpenOptions::new().memory(MEMORY)
+}
+
+fn pair(number: u32, round: u8) -> (Vec<u8>, Vec<u8>) {
+    let length = if number.is_multiple_of(500) { 5_000 } else { 300 };
+    (format!("key/{number:05}").into(), [&number.to_le_bytes()[..], &vec![round; length]].concat())
+}
+
+/// Writes all pairs, in an order that makes their tables overlap.
+fn fill(map: &Map, round: u8) -> Model {
+    let pairs: Vec<_> = (0..PAIRS).map(|number| pair(number * 7 % PAIRS, round)).collect();
+    for some in pairs.chunks(200) {
+        map.put_many(some.iter().cloned()).unwrap();
+    }
+    pairs.into_iter().collect()
+}
+
+fn table_bytes(dir: &Path) -> u64 {
+    let files = std::fs::read_dir(dir).unwrap().map(Result::unwrap);
+    let tables = files.filter(|file| file.file_name().to_string_lossy().starts_with("table-"));
+    tables.filter_map(|table| table.metadata().ok()).map(|table| table.len()).sum()
+}
+
+fn check(map: &Map, model: &Model) {
+    let read =
+        |pair: raftmap::Result<raftmap::Pair>| pair.map(|it| (it.key.to_vec(), it.value.to_vec())).unwrap();
+    assert!(map.pairs(Keys::prefix("key/")).map(read).eq(model.clone()), "ascending");
+    assert!(map.range_back(Keys::prefix("key/")).map(read).eq(model.clone().into_iter().rev()), "descending");
+    assert_eq!(map.count(Keys::prefix("key/")).unwrap(), model.len() as u64);
+    for (key, _) in (0..PAIRS).step_by(37).map(|number| pair(number, 0)) {
+        assert_eq!(map.get(&key).unwrap().map(|found| found.value.to_vec()).as_ref(), model.get(&key));
+    }
+}
+
+#[test]
+fn a_map_that_outgrows_its_memory_keeps_every_pair_across_restarts() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), options()).unwrap();
+    fill(&map, 1);
+    let mut model = fill(&map, 2);
+    assert!(
+        table_bytes(dir.path()) > 0 && matches!(map.quota().unwrap().set_by, Some(QuotaSource::Disk { .. }))
+    );
+    map.delete_all(Keys::range("key/01000".."key/03000")).unwrap();
+    model.retain(|key, _| !Keys::range("key/01000".."key/03000").contains(key));
+    check(&map, &model);
+    // A call with a deadline never reads the disk on its own thread.
+    check(&map.with_deadline(Duration::from_secs(600)), &model);
+    map.close().unwrap();
+    for options in [options().read_only(), options(), OpenOptions::new()] {
+        let map = Map::open_with(dir.path(), options).unwrap();
+        check(&map, &model);
+        map.close().unwrap();
+    }
+}
+
+#[test]
+fn a_map_that_fits_writes_no_table_and_moves_to_one_when_it_is_opened_with_less_memory() {
+    let dir = tempfile::tempdir().unwrap();
+    for is_compacted in [false, true] {
+        let dir = dir.path().join(is_compacted.to_string());
+        let map = Map::open(&dir).unwrap();
+        let model = fill(&map, 1);
+        if is_compacted {
+            map.compact().unwrap();
+        }
+        map.close().unwrap();
+        assert_eq!(table_bytes(&dir), 0);
+        let map = Map::open_with(&dir, options()).unwrap();
+        assert!(table_bytes(&dir) > 0);
+        check(&map, &model);
+    }
+}
+
+#[tokio::test]
+async fn transactions_ttls_locks_watches_and_read_snapshots_work_on_tables() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Node::open_with(dir.path(), options()).await.unwrap();
+    map.put_for("brief", "x", Duration::from_secs(3_600)).await.unwrap();
+    map.add("counter", 40).await.unwrap();
+    map.put_many((0..PAIRS).map(|number| pair(number, 1))).await.unwrap();
+    map.compact().await.unwrap();
+
+    let (snapshot, mut mirror) =
+        (map.snapshot().await.unwrap(), map.mirror(Keys::prefix("key/")).await.unwrap());
+    let ((first, value), (second, _)) = (pair(10, 1), pair(4_000, 1));
+    let renamed =
+        Transaction::new().when(Condition::holds(&first, &value)).delete(&first).append(&second, "!");
+    assert!(matches!(map.commit(renamed).await.unwrap(), raftmap::Transacted::Done { .. }));
+    assert_eq!(map.add("counter", 2).await.unwrap(), 42);
+    while mirror.view().len() != PAIRS as usize - 1 {
+        mirror.changed().await.unwrap();
+    }
+    assert!(mirror.view().get(&second).unwrap().value.ends_with(b"!"));
+    let lease = map.lease(Duration::from_secs(600)).await.unwrap();
+    lease.lock("lock").await.unwrap().release().await.unwrap();
+    assert!(map.touch("brief", Duration::from_millis(1)).await.unwrap());
+    support::eventually("the key expires", async || map.get("brief").await.unwrap().is_none()).await;
+
+    map.put_many((0..PAIRS).map(|number| pair(number, 2))).await.unwrap();
+    map.compact().await.unwrap();
+    assert_eq!(snapshot.get(&first).await.unwrap().unwrap().value, value, "from a table that is unlinked");
+    assert_eq!(snapshot.count(Keys::prefix("key/")).await.unwrap(), u64::from(PAIRS));
+}
+
+#[test]
+fn a_backup_of_tables_restores_every_pair() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path().join("map"), options()).unwrap();
+    let (model, file) = (fill(&map, 1), dir.path().join("backup"));
+    assert_eq!(map.backup(&file).unwrap().pairs, u64::from(PAIRS));
+    restore::look(&[file])
+        .unwrap()
+        .restore_alone(dir.path().join("copy"), restore::AcceptLostWrites)
+        .unwrap();
+    check(&Map::open_with(dir.path().join("copy"), options()).unwrap(), &model);
+}
+
+#[test]
+fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), options()).unwrap();
+    let live: usize = fill(&map, 0).iter().map(|(key, value)| key.len() + value.len()).sum();
+    let settles_below = |bytes: usize| {
+        support::eventually_blocking("the tables shrink", || table_bytes(dir.path()) < bytes as u64);
+    };
+    for round in 1..5 {
+        fill(&map, round);
+        assert!(table_bytes(dir.path()) < 4 * live as u64, "round {round}");
+    }
+    settles_below(live * 7 / 4);
+    map.delete_all(Keys::range("key/00100"..)).unwrap();
+    settles_below(live / 5);
+}
+
+#[test]
+fn ttls_are_refused_beyond_their_memory_and_locks_go_on() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), options()).unwrap();
+    fill(&map, 1);
+    let hour = Duration::from_secs(3_600);
+    let hundred = |from: u32| {
+        (from..from + 100).fold(Transaction::new(), |all, it| all.put_for(format!("t{it}"), "", hour))
+    };
+    let refused = (0..50).find_map(|batch| map.commit(hundred(batch * 100)).err());
+    assert!(
+        matches!(refused, Some(Error::QuotaExceeded { set_by: Some(QuotaSource::Ttls), .. })),
+        "{refused:?}"
+    );
+    map.put_for("t0", "renewed", hour).unwrap();
+    map.put("plain", "value").unwrap();
+    let lease = map.lease(hour).unwrap();
+    lease.lock("lock").unwrap().release().unwrap();
+}
+
+#[test]
+fn a_quota_refuses_new_keys_and_takes_overwrites_of_cold_ones() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), options()).unwrap();
+    fill(&map, 1);
+    map.set_quota(Some(map.quota().unwrap().used)).unwrap();
+    assert!(matches!(map.put("key/00001/new", "value"), Err(Error::QuotaExceeded { .. })));
+    for (key, value) in (0..PAIRS).step_by(97).map(|number| pair(number, 2)) {
+        map.put(key, value).unwrap();
+    }
+    map.delete_all(Keys::prefix("key/02")).unwrap();
+    map.put("key/00001/new", "value").unwrap();
+}
+
+#[test]
+fn a_damaged_table_stops_the_map_and_no_key_reads_as_absent() {
+    let dir = tempfile::tempdir().unwrap();
+    let map = Map::open_with(dir.path(), options()).unwrap();
+    fill(&map, 1);
+    map.compact().unwrap();
+    map.close().unwrap();
+    let paths = std::fs::read_dir(dir.path()).unwrap().map(|file| file.unwrap().path());
+    let tables = paths.filter(|path| path.file_name().unwrap().to_string_lossy().starts_with("table-"));
+    let table = tables.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
+    let mut bytes = std::fs::read(&table).unwrap();
+    bytes[100] ^= 1;
+    std::fs::write(&table, &bytes).unwrap();
+
+    let map = Map::open_with(dir.path(), options()).unwrap();
+    let error = (0..PAIRS).find_map(|number| map.get(pair(number, 1).0).map(Option::unwrap).err()).unwrap();
+    let words = format!("{} {:?}", raftmap::chain(&error), map.close());
+    assert!(words.contains("table-") && words.contains("checksum"), "{words}");
+
+    std::fs::remove_file(&table).unwrap();
+    let words = raftmap::chain(&Map::open_with(dir.path(), options()).unwrap_err());
+    assert!(words.contains("table-") && words.contains("missing"), "{words}");
+}
