@@ -10,9 +10,10 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
 use super::BLOCK_BYTES;
+use super::buffers::{BUFFER_BYTES_MAX, Buffer, Buffers, memory_of};
 
 /// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
-const ENTRY_BYTES: u64 = 192;
+const ENTRY_BYTES: u64 = 128;
 /// The number is fixed, so that the same reads leave the same blocks on every machine.
 const SHARDS: usize = 4;
 /// The share of the blocks that were used more than once. The rest holds what was read ahead for a batch of writes.
@@ -37,6 +38,7 @@ pub struct BlockCache(Arc<Shared>);
 struct Shared {
     capacity: AtomicU64,
     tables: AtomicU64,
+    buffers: Buffers,
     /// Indexed by [`Kind`].
     blocks: OnceLock<Option<[Blocks; 2]>>,
 }
@@ -44,7 +46,12 @@ struct Shared {
 impl BlockCache {
     /// An empty cache of this many bytes.
     pub fn new(capacity: u64) -> Self {
-        Self(Arc::new(Shared { capacity: capacity.into(), tables: 0.into(), blocks: OnceLock::new() }))
+        Self(Arc::new(Shared {
+            capacity: capacity.into(),
+            tables: 0.into(),
+            buffers: Buffers::default(),
+            blocks: OnceLock::new(),
+        }))
     }
 
     /// Changes the number of bytes, and evicts what no longer fits.
@@ -65,12 +72,21 @@ impl BlockCache {
         self.0.tables.fetch_add(1, Ordering::Relaxed)
     }
 
+    /// A buffer for a block that is about to be read.
+    pub(super) fn buffer(&self, length: usize) -> Buffer {
+        self.0.buffers.take(length)
+    }
+
     #[inline]
     pub(super) fn get(&self, kind: Kind, key: Key) -> Option<Bytes> {
         self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)
     }
 
+    /// Long values are left to the operating system's cache.
     pub(super) fn insert(&self, kind: Kind, key: Key, bytes: Bytes) {
+        if kind == Kind::Data && bytes.len() > BUFFER_BYTES_MAX {
+            return;
+        }
         let create = || {
             let [index, data] = shares(self.0.capacity.load(Ordering::Relaxed)).map(blocks);
             Some([index?, data?])
@@ -89,7 +105,7 @@ impl std::fmt::Debug for BlockCache {
 
 /// The bytes for each [`Kind`].
 fn shares(capacity: u64) -> [u64; 2] {
-    [capacity / 8 * 5, capacity / 8 * 3]
+    [capacity / 4 * 3, capacity / 4]
 }
 
 fn blocks(capacity: u64) -> Option<Blocks> {
@@ -113,7 +129,7 @@ struct ByLength;
 
 impl Weighter<Key, Bytes> for ByLength {
     fn weight(&self, _: &Key, bytes: &Bytes) -> u64 {
-        bytes.len() as u64 + ENTRY_BYTES
+        memory_of(bytes.len()) as u64 + ENTRY_BYTES
     }
 }
 

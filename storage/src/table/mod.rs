@@ -12,11 +12,14 @@
 //! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
 //! | `cursor`    | [`Cursor`]: the records in order, in either direction              |
 //! | `cache`     | [`BlockCache`]                                                     |
+//! | `buffers`   | the memory of its blocks                                           |
+//! | `removed`   | [`RemovedRange`]: notes that let a scan jump over removed pairs    |
 //! | `merge`     | the newest record of each key in several tables                    |
 //! | `name`      | [`TableName`], and which tables make up a snapshot                 |
 //! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
 
 mod block;
+mod buffers;
 mod cache;
 mod cursor;
 mod directory;

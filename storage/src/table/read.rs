@@ -274,10 +274,10 @@ const MALFORMED: &str = "a block is malformed";
 
 impl Shared {
     fn read(&self, handle: Handle) -> Result<Bytes, TableError> {
-        let mut bytes = vec![0; handle.length as usize];
-        media::read(&*self.file, &mut bytes, handle.offset)
+        let mut bytes = self.cache.buffer(handle.length as usize);
+        media::read(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
-        if crc32fast::hash(&bytes) != handle.crc {
+        if crc32fast::hash(bytes.as_ref()) != handle.crc {
             let what = "a block's checksum does not match";
             return Err(SnapshotError::damaged(&self.path, handle.offset, what).into());
         }

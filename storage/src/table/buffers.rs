@@ -1,0 +1,71 @@
+//! The buffers of evicted blocks, kept for the next ones.
+//!
+//! Blocks are read by many threads, and an allocator gives each thread a heap that seldom shrinks. If every block had a new
+//! allocation, each heap would in time grow to the share of the cache that its thread once had, and their sum far beyond the cache.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+
+/// The most spare buffers. An eviction and the next read follow each other closely.
+const SPARES_MAX: usize = 64;
+/// Buffers are a multiple of this long, so that similar blocks fit into each other's.
+const GRAIN: usize = 256;
+/// A longer buffer is not kept.
+pub(super) const BUFFER_BYTES_MAX: usize = 64 << 10;
+
+/// Spare buffers. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Buffers(Arc<Mutex<Vec<Vec<u8>>>>);
+
+/// A buffer that becomes a spare when it is dropped.
+pub(super) struct Buffer {
+    bytes: Vec<u8>,
+    length: usize,
+    spares: Buffers,
+}
+
+impl Buffers {
+    /// A buffer of `length` bytes with any content. It takes at most [`memory_of`] that length.
+    pub(super) fn take(&self, length: usize) -> Buffer {
+        let mut spares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let fitting = spares.iter().rposition(|spare| (length..=memory_of(length)).contains(&spare.len()));
+        let spare = fitting.map(|at| spares.remove(at));
+        drop(spares);
+        let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(GRAIN)]);
+        Buffer { bytes, length, spares: self.clone() }
+    }
+}
+
+/// The most memory of a buffer for this many bytes.
+pub(super) fn memory_of(length: usize) -> usize {
+    length + GRAIN.max(length / 16)
+}
+
+impl AsRef<[u8]> for Buffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes[..self.length]
+    }
+}
+
+impl AsMut<[u8]> for Buffer {
+    fn as_mut(&mut self) -> &mut [u8] {
+        &mut self.bytes[..self.length]
+    }
+}
+
+impl From<Buffer> for Bytes {
+    fn from(buffer: Buffer) -> Self {
+        Self::from_owner(buffer)
+    }
+}
+
+impl Drop for Buffer {
+    fn drop(&mut self) {
+        if self.bytes.len() <= BUFFER_BYTES_MAX {
+            let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let _oldest = (spares.len() == SPARES_MAX).then(|| spares.remove(0));
+            spares.push(std::mem::take(&mut self.bytes));
+        }
+    }
+}
