@@ -7,6 +7,8 @@ use std::time::Duration;
 use raftmap::blocking::Map;
 use raftmap::cluster::QuotaSource;
 use raftmap::{Condition, Error, Keys, Node, OpenOptions, Transaction, restore};
+use raftmap_storage::model::ModelFs;
+use support::{eventually, eventually_blocking, finishes};
 
 /// A map moves to tables at 384 KiB under this limit.
 const MEMORY: u64 = 2 << 20;
@@ -112,7 +114,7 @@ async fn transactions_ttls_locks_watches_and_read_snapshots_work_on_tables() {
     let lease = map.lease(Duration::from_secs(600)).await.unwrap();
     lease.lock("lock").await.unwrap().release().await.unwrap();
     assert!(map.touch("brief", Duration::from_millis(1)).await.unwrap());
-    support::eventually("the key expires", async || map.get("brief").await.unwrap().is_none()).await;
+    eventually("the key expires", async || map.get("brief").await.unwrap().is_none()).await;
 
     map.put_many((0..PAIRS).map(|number| pair(number, 2))).await.unwrap();
     map.compact().await.unwrap();
@@ -139,7 +141,7 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
     let map = Map::open_with(dir.path(), options()).unwrap();
     let live: usize = fill(&map, 0).iter().map(|(key, value)| key.len() + value.len()).sum();
     let settles_below = |bytes: usize| {
-        support::eventually_blocking("the tables shrink", || table_bytes(dir.path()) < bytes as u64);
+        eventually_blocking("the tables shrink", || table_bytes(dir.path()) < bytes as u64);
     };
     for round in 1..5 {
         fill(&map, round);
@@ -206,4 +208,54 @@ fn a_damaged_table_stops_the_map_and_no_key_reads_as_absent() {
     std::fs::remove_file(&table).unwrap();
     let words = raftmap::chain(&Map::open_with(dir.path(), options()).unwrap_err());
     assert!(words.contains("table-") && words.contains("missing"), "{words}");
+}
+
+#[tokio::test]
+async fn a_full_disk_refuses_values_and_deletes_lead_out_of_it() {
+    let disk = ModelFs::new(1);
+    disk.set_quota(Some(6 << 20));
+    let open = || finishes(Node::open_on(disk.clone(), "/map".into(), options()));
+    let hundred = |from: u32, round| {
+        let pairs = (from..from + 100).map(|number| pair(number, round));
+        pairs.fold(Transaction::new(), |all, (key, value)| all.put(key, value))
+    };
+    let (map, mut stored) = (open().await.unwrap(), 0);
+    let refused = loop {
+        match finishes(map.commit(hundred(stored, 1))).await {
+            Ok(_) => stored += 100,
+            Err(error) => break error,
+        }
+    };
+    assert!(
+        matches!(refused, Error::QuotaExceeded { set_by: Some(QuotaSource::Disk { .. }), .. }),
+        "{refused:?}"
+    );
+    assert!(stored > 3_000, "{stored} pairs");
+    for from in (0..3 * stored).step_by(100) {
+        let _done = finishes(map.commit(hundred(from % stored, 2))).await.unwrap();
+    }
+
+    // Another program takes so much that no merge of all tables fits.
+    map.compact().await.unwrap();
+    disk.set_quota(Some(disk.used() + (1 << 20)));
+    let mut overwrites = (0..3 * stored).step_by(100);
+    let refused = loop {
+        if let Err(error) = finishes(map.commit(hundred(overwrites.next().unwrap() % stored, 3))).await {
+            break error;
+        }
+    };
+    assert!(matches!(refused, Error::NoSpace), "{refused:?}");
+    assert!(matches!(finishes(map.compact()).await, Err(Error::NoSpace)));
+    map.shutdown().await.unwrap();
+
+    let map = open().await.unwrap();
+    assert_eq!(map.len().await.unwrap(), u64::from(stored));
+    assert!(matches!(
+        finishes(map.put("new", "value")).await,
+        Err(Error::NoSpace | Error::QuotaExceeded { .. })
+    ));
+    finishes(map.delete_all(Keys::range("key/00500"..))).await.unwrap();
+    finishes(map.put("new", "value")).await.unwrap();
+    eventually("the space comes back", async || disk.files().len() < 20 && disk.used() < 1 << 20).await;
+    assert_eq!(map.len().await.unwrap(), 501);
 }

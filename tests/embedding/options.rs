@@ -1,20 +1,24 @@
 //! The options for memory and for the log's bound.
 
 use raftmap::blocking::Map;
-use raftmap::cluster::QuotaSource;
 use raftmap::errors::{MemberError, StartError};
 use raftmap::{Error, OpenOptions};
 use support::DEADLINE;
 
-#[test]
-fn the_quota_follows_the_memory_option() {
-    let dir = tempfile::tempdir().unwrap();
-    let map =
-        Map::open_with(dir.path(), OpenOptions::new().memory(64 << 20)).unwrap().with_deadline(DEADLINE);
-    let refused = (0..64).find_map(|number| map.put(format!("key/{number}"), vec![0; 1 << 20]).err());
-    assert!(matches!(refused, Some(Error::QuotaExceeded { .. })), "{refused:?}");
-    assert!(refused.unwrap().to_string().contains("set by the memory that the map may use (64 MiB)"));
-    assert!(matches!(map.quota().unwrap().set_by, Some(QuotaSource::Process { .. })));
+#[tokio::test]
+async fn the_quota_follows_the_memory_option_unless_the_disk_allows_more() {
+    for (disk_bytes, quota, words) in [
+        (24 << 20, (32 << 20) / 3, "the memory that the map may use (64 MiB)"),
+        (600 << 20, (592 << 20) / 3, "the space on the disk"),
+    ] {
+        let disk = raftmap_storage::model::ModelFs::new(1);
+        disk.set_quota(Some(disk_bytes));
+        let map =
+            raftmap::Node::open_on(disk, "/map".into(), OpenOptions::new().memory(64 << 20)).await.unwrap();
+        let found = map.quota().await.unwrap();
+        assert_eq!(found.limit.unwrap() >> 20, quota >> 20, "{found:?}");
+        assert!(found.set_by.unwrap().to_string().contains(words), "{found:?}");
+    }
 }
 
 #[test]
@@ -53,14 +57,21 @@ fn locks_semaphores_elections_and_claims_work_beyond_the_quota() {
 /// A library cannot keep the allocator from reserving address space for each thread.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_map_reaches_its_quota_under_a_limit_on_address_space() {
+fn a_map_moves_to_tables_early_under_a_limit_on_address_space() {
     use rustix::process::{Resource, Rlimit, setrlimit};
     crate::child::isolated(|dir| {
         setrlimit(Resource::As, Rlimit { current: Some(600 << 20), maximum: None }).unwrap();
         let map = Map::open(dir).unwrap().with_deadline(DEADLINE);
-        let refused = (0..).find_map(|number: u32| map.put(number.to_be_bytes(), vec![0; 100_000]).err());
-        assert!(matches!(refused, Some(Error::QuotaExceeded { .. })), "{refused:?}");
-        assert!(map.quota().unwrap().used < 32 << 20, "it counts on space that the threads reserve");
+        let has_table = || {
+            std::fs::read_dir(dir)
+                .unwrap()
+                .any(|file| file.unwrap().file_name().to_string_lossy().starts_with("table-"))
+        };
+        for number in 0..400_u32 {
+            map.put(number.to_be_bytes(), vec![0; 100_000]).unwrap();
+        }
+        assert!(has_table(), "it counts on space that the threads reserve");
+        assert_eq!(map.pairs(raftmap::Keys::all()).map(Result::unwrap).count(), 400);
         map.close().unwrap();
     });
 }

@@ -75,7 +75,7 @@ async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_member_reaches_its_quota_and_restarts_under_a_limit_on_address_space() {
+async fn a_single_node_outgrows_its_memory_and_restarts_under_a_limit_on_address_space() {
     let mut cluster = Cluster::prepare(1, &[]);
     let start = |cluster: &mut Cluster| {
         let mut serve = after("ulimit -v 524288", &cluster.serve(1));
@@ -83,13 +83,12 @@ async fn a_member_reaches_its_quota_and_restarts_under_a_limit_on_address_space(
     };
     start(&mut cluster);
     let (map, mut written) = (cluster.clerk(), 0_u64);
-    let refused = loop {
-        match map.put(written.to_be_bytes(), vec![7; 100_000]).await {
-            Ok(_) => written += 1,
-            Err(error) => break error,
-        }
-    };
-    assert!(matches!(refused, Error::QuotaExceeded { quota, .. } if quota > 50 << 20), "{refused:?}");
+    while map.server_metrics().await.unwrap().counters["map_tables_now"] < 3 {
+        assert!(written < 5_000, "the map is still in memory");
+        map.put_many((written..written + 10).map(|key| (key.to_be_bytes(), vec![7; 100_000]))).await.unwrap();
+        written += 10;
+    }
+    assert!(written * 100_000 > 50 << 20, "{written} values");
     cluster.kill(1);
     start(&mut cluster);
     assert_eq!(map.len().await.unwrap(), written);

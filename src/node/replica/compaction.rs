@@ -123,7 +123,7 @@ impl Replica {
             return;
         };
         let is_asked = self.compaction.waiting.iter().any(|(_, condition)| *condition == Compact::Always);
-        self.compaction.merges = is_asked || self.has_wasteful_tables();
+        self.compaction.merges = is_asked && self.map.has_tables() || self.has_wasteful_tables();
         self.compaction.served = self.compaction.waiting.drain(..).map(|(asker, _)| asker).collect();
         self.compaction.stage = stage;
         host.reclaim(step);
@@ -146,6 +146,7 @@ impl Replica {
             Stage::Rotating => self.compaction.stage = Stage::Snapshotting(self.raft.commit_index()),
             Stage::Purging => {
                 let response = match outcome {
+                    _ if self.compaction.merges && self.tables.merges.has_given_up => Err(Refusal::NoSpace),
                     Reclaimed::Done => Ok(Answer::Status(self.status().into())),
                     Reclaimed::NoSpace => Err(Refusal::NoSpace),
                     _ => Err(Refusal::Busy),

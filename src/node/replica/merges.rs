@@ -30,6 +30,8 @@ pub(super) struct Merges {
     pause: u32,
     /// A merge of all tables is wanted, if it frees any bytes, once the snapshot at this index is recorded.
     wanted_through: Option<Index>,
+    /// The last wanted merge had no room, or has failed.
+    pub(super) has_given_up: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -61,7 +63,7 @@ impl Merges {
 
     /// Asks for a merge of all tables up to `index`.
     pub(super) fn want_all(&mut self, index: Index) {
-        self.wanted_through = self.wanted_through.max(Some(index));
+        (self.wanted_through, self.has_given_up) = (self.wanted_through.max(Some(index)), false);
         self.reconsider();
     }
 
@@ -119,7 +121,7 @@ impl Replica {
             }
         }
         if is_wanted && !is_merging_all {
-            self.tables.merges.wanted_through = None;
+            (self.tables.merges.wanted_through, self.tables.merges.has_given_up) = (None, superseded > 0);
         }
         while self.tables.merges.running.len() < RUNNING_MAX
             && let Some(range) = self.next_tier()
@@ -177,6 +179,7 @@ impl Replica {
         let merges = &mut self.tables.merges;
         let ended: Vec<_> = merges.running.extract_if(.., |merge| merge.name.through == through).collect();
         if ended.iter().any(|merge| merge.name.after == 0) {
+            merges.has_given_up = merged.is_none();
             merges.wanted_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
         }
         merges.reconsider();

@@ -13,8 +13,8 @@ use crate::wire::quota::QuotaSource;
 /// The automatic quota is this fraction of the disk: tables have up to one and a half times the map, and their merge needs it
 /// once more.
 const DISK_SHARE: u64 = 3;
-/// A write is refused for the disk only by a measurement that is at most this old.
-const MEASURED_WITHIN: Duration = Duration::from_millis(200);
+/// A write is refused for the disk only by a measurement that is at most this old. A client retries a `Busy` sooner.
+const MEASURED_WITHIN: Duration = Duration::from_millis(500);
 
 /// The most bytes of a table with these bytes of records, unless its keys are long.
 pub(super) fn file_bytes_for(record_bytes: u64) -> u64 {
@@ -88,11 +88,12 @@ impl Replica {
         let is_pinned = !self.tables.retired.is_empty() && !self.tables.is_sweeping;
         let may_merge =
             fits && !is_pinned && self.tables.merges.is_at_rest() && self.superseded_bytes() > live / 16;
+        let is_flushing =
+            self.snapshot.is_writing() || self.tables.awaits_record() || self.tables.is_sweeping;
         if may_merge {
             self.tables.merges.want_all(self.tables.recorded.index);
         }
-        if may_merge || self.tables.merges.is_running() || self.snapshot.is_writing() && !self.is_disk_full()
-        {
+        if may_merge || self.tables.merges.is_running() || is_flushing && !self.is_disk_full() {
             return Refusal::Busy;
         }
         sometimes!("a write was refused to keep room for a merge");

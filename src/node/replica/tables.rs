@@ -77,6 +77,11 @@ impl Tables {
         }
     }
 
+    /// Whether the newest snapshot has yet to be recorded.
+    pub(super) fn awaits_record(&self) -> bool {
+        self.latest.index > self.recorded.index
+    }
+
     /// A snapshot of `map` is taken.
     pub(super) fn taken(&mut self, map: &StateMachine) {
         self.writing = Covered::of(map);
@@ -144,9 +149,7 @@ impl Replica {
     pub(super) fn may_have_tables(&self) -> bool {
         let is_allowed = || self.is_alone() || self.raft.settled_configuration().cluster_version.has_tables();
         self.map.has_tables()
-            || self.config.max_raft_state.is_some()
-                && self.tables.sizes.map_bytes < u64::MAX / 4
-                && is_allowed()
+            || self.config.max_raft_state.is_some() && self.tables.sizes.map_bytes < u64::MAX && is_allowed()
     }
 
     /// Whether the next snapshot writes a table.
@@ -162,8 +165,11 @@ impl Replica {
     /// The size of the tree at which applying waits. On a full disk a restart must still be able to apply its log.
     pub(super) fn tree_bytes_max(&self) -> u64 {
         let TableSizes { map_bytes, tree_bytes, .. } = self.tables.sizes;
-        let usual =
-            if self.map.has_tables() { tree_bytes + tree_bytes / 2 } else { map_bytes + map_bytes / 8 };
+        let usual = if self.map.has_tables() {
+            tree_bytes + tree_bytes / 2
+        } else {
+            map_bytes.saturating_add(map_bytes / 8)
+        };
         if self.is_disk_full() { usual.saturating_add(tree_bytes.saturating_mul(3)) } else { usual }
     }
 

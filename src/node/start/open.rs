@@ -179,8 +179,13 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
     let payload_max = u32::try_from(payload_max(&config.limits)).unwrap_or(u32::MAX);
     let sizes = Sizes::new(config.max_raft_state, payload_max).within(memory::usable(options.memory));
     let sizes = if options.private.is_some() { sizes.growing() } else { sizes };
-    let sizes =
-        if options.is_read_only() { Sizes { tables: sizes.tables.read_only(), ..sizes } } else { sizes };
+    let tables = match options.is_read_only() {
+        true => sizes.tables.read_only(),
+        // The option keeps the way back to an earlier release open, which a table would close.
+        false if !options.max_protocol.has_tables() => sizes.tables.staying_in_memory(),
+        false => sizes.tables,
+    };
+    let sizes = Sizes { tables, ..sizes };
     // Without the stored name, every reopening of a private map would take two attempts.
     let stored = options.private.as_ref().and_then(|_| raftmap_storage::identity_of(fs, &config.dir).ok());
     let opened = open_sized(fs, options, stored.map_or(cluster, |stored| stored.cluster), &sizes);

@@ -16,6 +16,8 @@ const LOG_BYTES_MIN: u64 = 1 << 20;
 const SLACK_BYTES_MAX: u64 = 16 << 20;
 /// Each concurrent cold read may hold a response of two mebibytes, and its thread a heap of its own.
 const MEMORY_PER_READER: u64 = 16 << 20;
+/// The blocks that are read ahead for a batch must still be in the cache when it is applied.
+const CACHE_PER_BATCH_KEY: u64 = 64 << 10;
 const READERS_MAX: usize = 16;
 
 /// The bounds of a node's tables. Sizes are in bytes.
@@ -64,32 +66,29 @@ impl TableSizes {
             log_bytes: (2 * tree_bytes).max(LOG_BYTES_MIN),
             cache_bytes: share,
             ttl_bytes: share / 2,
-            held_tree_bytes: share + share / 4,
+            held_tree_bytes: share,
             block_bytes: BLOCK_BYTES,
             tables: 96,
             slack_bytes: tree_bytes.min(SLACK_BYTES_MAX),
             readers: memory
                 .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
-            batch_keys: 1_024,
+            batch_keys: (share / CACHE_PER_BATCH_KEY).clamp(64, 1_024) as usize,
             follows_memory: memory.is_some(),
             merges: true,
         }
     }
 
+    /// These sizes for a map that goes on with the tables that it has, but never moves to them.
+    #[must_use]
+    pub fn staying_in_memory(self) -> Self {
+        Self { map_bytes: u64::MAX, follows_memory: false, ..self }
+    }
+
     /// These sizes for a directory whose writes stay in memory, where writing a table would free none.
     #[must_use]
     pub fn read_only(self) -> Self {
-        let never = u64::MAX / 4;
-        let (map_bytes, tree_bytes, lookups, log_bytes, slack_bytes) = (never, never, never, never, never);
-        Self {
-            map_bytes,
-            tree_bytes,
-            lookups,
-            log_bytes,
-            slack_bytes,
-            follows_memory: false,
-            merges: false,
-            ..self
-        }
+        // Far beyond any size, and small enough to be multiplied.
+        let [tree_bytes, lookups, log_bytes, slack_bytes] = [u64::MAX / 16; 4];
+        Self { tree_bytes, lookups, log_bytes, slack_bytes, merges: false, ..self.staying_in_memory() }
     }
 }
