@@ -5,15 +5,17 @@
 //!    otherwise replace tables that the recorded snapshot needs by one that ends too late for it.
 //! 3. A table is unlinked only after a directory sync that followed the renaming of what replaces it.
 //! 4. A start ignores the tables above the recorded snapshot, and unlinks them once it has opened the others.
+//! 5. After a failed directory sync a name may be visible and never reach the disk, whatever later syncs report. So nothing is
+//!    unlinked or published from then on, and a start prefers the inputs of a merge to its result while all of them are there.
 
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use super::BLOCK_BYTES;
 use super::cache::BlockCache;
 use super::merge::{Changes, Tombstones};
-use super::name::{TableName, cover};
+use super::name::{TableName, cover, without_merge_results};
 use super::read::Table;
 use super::write::Writer;
 use crate::fs::{File, Fs};
@@ -34,6 +36,8 @@ pub struct TableDir<F: Fs> {
     guard: Option<DirGuard<F>>,
     /// The bytes of all tables that are open or being written.
     used: Arc<AtomicU64>,
+    /// Locked during each directory sync, so that none succeeds beside one that fails.
+    has_sync_failed: Arc<Mutex<bool>>,
 }
 
 impl<F: Fs> TableDir<F> {
@@ -47,6 +51,7 @@ impl<F: Fs> TableDir<F> {
             block_bytes: BLOCK_BYTES,
             guard: None,
             used: Arc::default(),
+            has_sync_failed: Arc::default(),
         }
     }
 
@@ -106,7 +111,7 @@ impl<F: Fs> TableDir<F> {
     /// As [`open_cover`](Self::open_cover), and then nothing was unlinked. Or a call has failed.
     pub fn recover(&self, index: u64) -> Result<Vec<Table>, SnapshotError> {
         let names = self.list()?;
-        let needed = self.cover(&names, index)?;
+        let needed = self.cover(&without_merge_results(&names), index)?;
         let open = |name: &TableName| {
             let file = self.open_file(*name)?;
             // A copy of the directory may not be durable yet.
@@ -205,10 +210,14 @@ impl<F: Fs> TableDir<F> {
     /// Makes the names of all tables durable.
     ///
     /// # Errors
-    /// [`SnapshotError::Io`].
+    /// [`SnapshotError::Io`]. If that is final, so is the result of every later call.
     pub fn sync(&self) -> Result<(), SnapshotError> {
         let failed = |source| SnapshotError::Io { op: "sync directory", path: self.path.clone(), source };
-        self.fs.sync_dir(&self.path).map_err(failed)
+        let mut has_failed = self.has_sync_failed.lock().unwrap_or_else(PoisonError::into_inner);
+        if *has_failed {
+            return Err(failed(std::io::Error::other("an earlier sync of it has failed")));
+        }
+        self.fs.sync_dir(&self.path).map_err(failed).inspect_err(|error| *has_failed = error.is_final())
     }
 
     fn cover(&self, names: &[TableName], index: u64) -> Result<Vec<TableName>, SnapshotError> {

@@ -47,3 +47,13 @@ pub fn cover(names: &[TableName], index: u64) -> Result<Vec<TableName>, TableNam
     }
     if covered < index { Err(TableName { after: covered, through: index }) } else { Ok(chosen) }
 }
+
+/// These tables, without each whose range the others within it cover: the result of a merge whose inputs are all still there.
+pub(super) fn without_merge_results(names: &[TableName]) -> Vec<TableName> {
+    let is_result = |outer: &TableName| {
+        let inner = names.iter().copied().filter(|name| name != outer && name.after >= outer.after);
+        let below = TableName { after: 0, through: outer.after };
+        cover(&inner.chain([below]).collect::<Vec<_>>(), outer.through).is_ok()
+    };
+    names.iter().copied().filter(|name| !is_result(name)).collect()
+}
