@@ -22,6 +22,7 @@ mod forks;
 mod growing;
 mod handles;
 mod large;
+mod large_crashes;
 mod leases;
 mod loading;
 mod lock;

@@ -94,6 +94,16 @@ struct State {
     struck: Vec<(Op, Effect)>,
     trace: Option<Vec<Step>>,
     photos: Option<Vec<(u64, Disk)>>,
+    hook: Option<Hook>,
+}
+
+/// See [`ModelFs::after_each_call`].
+struct Hook(Box<dyn FnMut(Op) + Send>);
+
+impl std::fmt::Debug for Hook {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("Hook")
+    }
 }
 
 impl ModelFs {
@@ -116,6 +126,7 @@ impl ModelFs {
             struck: Vec::new(),
             trace: None,
             photos: None,
+            hook: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
     }
@@ -194,6 +205,12 @@ impl ModelFs {
             .into_iter()
             .map(|(call, disk)| (call, Self::with(disk, Random::new(random.next_u64()), quota)))
             .collect()
+    }
+
+    /// From now on, runs `hook` before each call returns. It may use the disk, as another thread would between two calls of this
+    /// one; its own calls do not run it.
+    pub fn after_each_call(&self, hook: impl FnMut(Op) + Send + 'static) {
+        let _earlier = self.state().hook.replace(Hook(Box::new(hook)));
     }
 
     /// Schedules a fault.
@@ -361,6 +378,11 @@ impl ModelFs {
         let State { disk, photos, .. } = &mut *state;
         if let Some(photos) = photos.as_mut().filter(|_| op.changes()) {
             photos.push((number, disk.clone()));
+        }
+        if let Some(mut hook) = state.hook.take() {
+            drop(state);
+            hook.0(op);
+            self.state().hook = Some(hook);
         }
         result
     }

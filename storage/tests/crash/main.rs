@@ -30,6 +30,7 @@ mod random;
 mod recycling;
 mod story;
 mod stray_writes;
+mod tables;
 mod world;
 
 /// Whether to leave nothing out.

@@ -1,0 +1,120 @@
+//! Every call of a script fails once. The node goes on unless the error is final, and no crash after that loses anything.
+
+use raftmap_storage::model::{Cut, Effect, Op};
+use raftmap_storage::table::Tombstones::{DropAll, KeepRecent};
+
+use super::world::Step::*;
+use super::world::{Failure, Node, Step, start, start_twice};
+use crate::explore::outcomes;
+use crate::{exhaustive, sample};
+
+const SCRIPT: &[Step] = &[
+    Snapshot(6),
+    Snapshot(5),
+    Record,
+    Merge(0, KeepRecent),
+    Unlink,
+    Merge(0, DropAll),
+    Install(9, 20),
+    Record,
+    Merge(0, KeepRecent),
+    Unlink,
+];
+
+/// The calls of the script, each with its kind. Unless all are wanted, those on the log's segments are left out, and most reads.
+fn calls() -> Vec<(u64, Op)> {
+    let mut node = Node::new(false);
+    node.log.fs.keep_trace();
+    node.run(SCRIPT);
+    let is_wanted = |(nth, call): &(u64, raftmap_storage::model::Step)| {
+        let is_on_segment = call.path.to_string_lossy().contains("seg-");
+        exhaustive() || !is_on_segment && (call.op.changes() || nth.is_multiple_of(5))
+    };
+    (0..).zip(node.log.fs.trace()).filter(is_wanted).map(|(nth, call)| (nth, call.op)).collect()
+}
+
+fn fail(nth: u64, op: Op, effect: Effect) {
+    let (mut node, when) = (Node::new(false), format!("{effect:?} at call {nth} ({op:?})"));
+    node.log.fs.fail_nth(nth, effect);
+    for step in SCRIPT {
+        match node.step(*step) {
+            Ok(()) => {}
+            Err(Failure::Table(error)) if !error.is_final() => node.run(&[*step]),
+            Err(failure) => {
+                let may_stop = matches!(failure, Failure::Log(_)) || effect != Effect::Enospc;
+                assert!(
+                    may_stop || op == Op::SyncDir || !op.changes(),
+                    "{when}: a full disk stops the node: {failure:?}"
+                );
+                // Another thread has not heard of it yet.
+                let _may_refuse = node.step(Unlink);
+                break;
+            }
+        }
+    }
+    assert!(!node.log.fs.take_struck().is_empty(), "{when} struck nothing");
+    for disk in outcomes(&node.log.fs, sample(2, 64), nth) {
+        let cuts = [Cut::LoseAll, Cut::KeepAll, Cut::Some(nth)];
+        let cuts = [&cuts[2..], &cuts[..]][usize::from(exhaustive() || op == Op::SyncDir)];
+        start_twice(&disk, &node.log.story, cuts, &format!("{when}, a crash"));
+    }
+}
+
+fn fail_each(effects: &[Effect], is_wanted: fn(Op) -> bool) {
+    let calls: Vec<_> = calls().into_iter().filter(|(_, op)| is_wanted(*op)).collect();
+    for effect in effects {
+        calls.iter().for_each(|(nth, op)| fail(*nth, *op, *effect));
+    }
+    println!("{effects:?}: {} calls", calls.len());
+    assert!(calls.len() > 10);
+}
+
+#[test]
+fn every_call_answers_eio() {
+    fail_each(&[Effect::Eio], |_| true);
+}
+
+#[test]
+fn every_call_answers_enospc() {
+    fail_each(&[Effect::Enospc], |_| true);
+}
+
+#[test]
+fn every_read_and_write_is_short() {
+    fail_each(&[Effect::Short], |op| op == Op::WriteAt || op == Op::ReadAt && exhaustive());
+}
+
+#[test]
+fn every_sync_fails_after_some_or_all_of_its_work() {
+    fail_each(&[Effect::SyncDroppedSome(9), Effect::SyncKept], |op| matches!(op, Op::SyncData | Op::SyncDir));
+}
+
+/// The directory has merged tables beside their inputs, and one above the recorded snapshot.
+#[test]
+fn every_call_of_a_start_fails() {
+    let mut node = Node::new(false);
+    node.run(&[Snapshot(6), Snapshot(5), Snapshot(5)]);
+    node.log.fs.keep_photos();
+    node.run(&[Merge(0, KeepRecent)]);
+    let story = &node.log.story;
+    // Killed before the merge's directory sync, and after it.
+    for (_, photo) in node.log.fs.take_photos().iter().rev().take(2) {
+        let sound = photo.kill();
+        sound.keep_trace();
+        let (_, log_calls) = start(&sound, story).unwrap();
+        let calls = (0..).zip(sound.trace());
+        let calls = calls.filter(|(nth, call)| exhaustive() || *nth >= log_calls || call.op == Op::SyncDir);
+        for ((nth, _), effect) in calls.flat_map(|call| [(call.clone(), Effect::Eio), (call, Effect::Enospc)])
+        {
+            let disk = photo.kill();
+            disk.fail_nth(nth, effect);
+            let _may_fail = start(&disk, story);
+            start_twice(
+                &disk.kill(),
+                story,
+                &[Cut::KeepAll],
+                &format!("{effect:?} at call {nth} of a start"),
+            );
+        }
+    }
+}

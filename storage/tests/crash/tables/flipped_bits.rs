@@ -1,0 +1,189 @@
+//! Every bit of a table flipped, and the table cut at every length. A read gives the right result or reports damage, never an
+//! absent key or an early end, and `verify` finds whatever the open has not.
+
+use std::path::PathBuf;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::model::ModelFs;
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::{
+    Access, BlockCache, Changes, Cursor, Direction, Part, Record, Table, TableDir, TableError, TableName,
+    Tombstones,
+};
+use raftmap_storage::types::DiskId;
+
+use super::world::{Records, write};
+use crate::exhaustive;
+use crate::world::dir;
+
+const NAME: TableName = TableName { after: 100, through: 300 };
+const KEYS: u8 = 44;
+
+type Owned = (Vec<u8>, u64, Vec<u8>);
+
+struct Sample {
+    fs: ModelFs,
+    dir: TableDir<ModelFs>,
+    path: PathBuf,
+    records: Records,
+}
+
+fn owned(record: Record<'_>) -> Owned {
+    (record.key.into(), record.version, record.value.into())
+}
+
+/// The result of a read, unless it has reported damage.
+fn unless_damaged<T>(result: Result<T, TableError>) -> Option<T> {
+    result.inspect_err(|error| assert!(error.is_damage(), "{error}")).ok()
+}
+
+impl Sample {
+    /// Has both parts, values in blocks and apart, and the keys with an even number. The empty cache makes each read one of the
+    /// file.
+    fn new(block_bytes: usize) -> Self {
+        let fs = ModelFs::new(1);
+        fs.create_dir_all(dir()).unwrap();
+        let tables = TableDir::new(fs.clone(), dir(), DiskId([3; 16]), BlockCache::new(0))
+            .with_block_bytes(block_bytes);
+        let record = |number: u8| {
+            let length = if number == 7 { block_bytes / 2 + 1 } else { usize::from(number % 3) };
+            (vec![2 * number], (101 + u64::from(number), (number % 4 > 0).then(|| vec![number; length])))
+        };
+        let records = (0..KEYS).map(record).collect();
+        write(tables.create(NAME, 0).unwrap(), &records).unwrap();
+        Self { fs, dir: tables, path: dir().join(NAME.to_string()), records }
+    }
+
+    fn bytes(&self) -> Vec<u8> {
+        self.fs.peek(&self.path).unwrap()
+    }
+
+    fn part(&self, part: Part) -> Vec<Owned> {
+        let all = self.records.iter().filter(|(_, (_, value))| value.is_some() == (part == Part::Pairs));
+        all.map(|(key, (version, value))| (key.clone(), *version, value.clone().unwrap_or_default()))
+            .collect()
+    }
+
+    /// Looks up every key, present or not. Returns whether no damage was reported.
+    fn gets(&self, table: &Table, part: Part, when: &str) -> bool {
+        let (records, mut is_sound) = (self.part(part), true);
+        for key in (0..=2 * KEYS).map(|key| vec![key]) {
+            let get = || {
+                let Some(found) = table.get(part, &key, Access::Blocking)? else { return Ok(None) };
+                Ok(Some((key.clone(), found.version, table.value(&found, Access::Blocking)?.into())))
+            };
+            match unless_damaged(get()) {
+                Some(found) => assert_eq!(found.as_ref(), records.iter().find(|it| it.0 == key), "{when}"),
+                None => is_sound = false,
+            }
+        }
+        is_sound
+    }
+
+    /// Scans from `start` to the end. Returns whether no damage was reported.
+    fn scan(&self, table: &Table, (part, direction): (Part, Direction), start: u8, when: &str) -> bool {
+        let mut expected = self.part(part);
+        expected.retain(|(key, ..)| direction.order(key, &[start]).is_ge());
+        expected.sort_by(|one, other| direction.order(&one.0, &other.0));
+        let (mut cursor, mut found) =
+            (Cursor::new(table.clone(), part, direction, Access::Blocking), Vec::new());
+        let mut scan = || {
+            cursor.seek(&[start])?;
+            while cursor.key().is_some() {
+                found.push(owned(cursor.record()?));
+                cursor.step()?;
+            }
+            Ok(())
+        };
+        let is_sound = unless_damaged(scan()).is_some();
+        assert!(expected.starts_with(&found) && (!is_sound || found == expected), "{when}: {found:?}");
+        is_sound
+    }
+
+    /// Makes every kind of read. Returns for each whether it has reported no damage.
+    fn read(&self, table: &Table, when: &str) -> [bool; 5] {
+        let parts = [Part::Pairs, Part::Tombstones];
+        let scans = |direction, start| parts.map(|part| self.scan(table, (part, direction), start, when));
+        let _from_the_middle =
+            [scans(Direction::Ascending, KEYS + 1), scans(Direction::Descending, KEYS + 1)];
+        let merged = Changes::merged(std::slice::from_ref(table), Tombstones::KeepRecent).unwrap();
+        [
+            parts.map(|part| self.gets(table, part, when)) == [true; 2],
+            scans(Direction::Ascending, 0) == [true; 2],
+            scans(Direction::Descending, u8::MAX) == [true; 2],
+            unless_damaged(merged.for_each(|| false, |_| Ok(()))).is_some(),
+            unless_damaged(table.verify().map_err(TableError::from)).is_some(),
+        ]
+    }
+
+    /// Returns whether it is the open that reports the damage.
+    fn is_refused(&self, when: &str) -> bool {
+        match self.dir.open(NAME) {
+            Ok(table) => assert_eq!(self.read(&table, when), [false; 5], "{when}: not reported"),
+            Err(SnapshotError::Damaged { path, .. }) if path == self.path => return true,
+            Err(error) => panic!("{when}: {error}"),
+        }
+        false
+    }
+
+    /// Unless all are wanted, one bit of each byte has its turn.
+    fn flip_all(&self) {
+        assert_eq!(self.read(&self.dir.open(NAME).unwrap(), "intact"), [true; 5]);
+        let (mut flips, mut refused) = (0, 0);
+        for (byte, bit) in (0..self.bytes().len()).flat_map(|byte| (0..8).map(move |bit| (byte, bit))) {
+            if exhaustive() || usize::from(bit) == byte % 8 {
+                assert!(self.fs.flip(&self.path, byte, bit));
+                refused += u64::from(self.is_refused(&format!("bit {bit} of byte {byte}")));
+                assert!(self.fs.flip(&self.path, byte, bit));
+                flips += 1;
+            }
+        }
+        println!("{flips} flips, {refused} of them found by the open");
+        assert!(refused > 60 && flips - refused > 300);
+    }
+
+    /// The reads of one lookup: the index levels below the root, and a data block.
+    fn reads_of_a_get(&self) -> u64 {
+        let (table, before) = (self.dir.open(NAME).unwrap(), self.fs.calls());
+        table.get(Part::Pairs, &[2], Access::Blocking).unwrap().unwrap();
+        self.fs.calls() - before
+    }
+}
+
+#[test]
+fn every_bit_of_a_table_with_a_deep_index() {
+    let sample = Sample::new(16);
+    assert!(sample.reads_of_a_get() >= 3);
+    sample.flip_all();
+}
+
+#[test]
+fn every_bit_of_a_table_with_padding() {
+    let sample = Sample::new(192);
+    // The first offset of a block is 0, and other zeros come in threes at most.
+    assert!(sample.bytes().windows(12).any(|bytes| bytes == [0; 12]), "no block is padded");
+    sample.flip_all();
+}
+
+#[test]
+fn a_table_that_is_cut_short_or_extended_is_refused() {
+    let sample = Sample::new(64);
+    let whole = sample.bytes();
+    for length in (0..whole.len() + 64).filter(|length| *length != whole.len()) {
+        let mut bytes = whole.clone();
+        bytes.resize(length, 0);
+        sample.fs.put(&sample.path, bytes);
+        assert!(sample.is_refused(&format!("{length} bytes")), "{length} bytes");
+    }
+}
+
+#[test]
+fn a_table_that_is_cut_short_while_it_is_open_gives_no_wrong_result() {
+    let sample = Sample::new(64);
+    let (table, length) = (sample.dir.open(NAME).unwrap(), sample.bytes().len());
+    for length in (0..length).rev() {
+        sample.fs.damage(&sample.path, |bytes| bytes.pop().is_some());
+        let sound = sample.read(&table, &format!("{length} bytes"));
+        assert!(length > 500 || sound == [false; 5], "{length} bytes: not reported");
+    }
+}

@@ -1,0 +1,211 @@
+//! A log with tables, and the steps of which scripts are made. The change at each index follows from the index alone.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
+
+use raftmap_storage::Wal;
+use raftmap_storage::model::{Cut, ModelFs, Op};
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::{
+    Access, BlockCache, Cursor, Direction, Part, Record, Table, TableDir, TableName, Tombstones, Writer,
+};
+
+use crate::story::Story;
+use crate::world::{Act, World, dir, open_and_read};
+
+/// Each key's version, and its value unless it was removed.
+pub(super) type Records = BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>;
+
+/// One step of a script.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Step {
+    /// Commits so many entries, writes their table and the snapshot file, and queues the SNAPSHOT record.
+    Snapshot(usize),
+    /// Receives another member's changes from the first index to the second, writes the snapshot file, and queues its record.
+    Install(u64, u64),
+    /// Makes the queued record durable, and purges the log.
+    Record,
+    /// Merges the tables from this position on.
+    Merge(usize, Tombstones),
+    Unlink,
+    Kill,
+    PowerCut(u64),
+}
+
+/// Why a step has ended early.
+#[derive(Debug)]
+pub(super) enum Failure {
+    Log(#[expect(dead_code, reason = "shown by Debug")] String),
+    Table(SnapshotError),
+}
+
+impl From<String> for Failure {
+    fn from(error: String) -> Self {
+        Self::Log(error)
+    }
+}
+
+impl From<SnapshotError> for Failure {
+    fn from(error: SnapshotError) -> Self {
+        Self::Table(error)
+    }
+}
+
+pub(super) struct Node {
+    pub(super) log: World,
+    pub(super) dir: TableDir<ModelFs>,
+    /// The index of the snapshot whose record is durable.
+    pub(super) recorded: u64,
+}
+
+/// The last change of each key within a range of indexes.
+fn changes(name: TableName) -> Records {
+    let change = |index: u64| {
+        let value =
+            (!index.is_multiple_of(3)).then(|| vec![index as u8; [0, 20, 400, 20][index as usize % 4]]);
+        (format!("key {}", index % 7).into(), (index, value))
+    };
+    (name.after + 1..=name.through).map(change).collect()
+}
+
+pub(super) fn write(mut writer: Writer<ModelFs>, records: &Records) -> Result<Table, SnapshotError> {
+    for (key, (version, value)) in records {
+        let part = if value.is_some() { Part::Pairs } else { Part::Tombstones };
+        writer.add(Record { part, key, value: value.as_deref().unwrap_or_default(), version: *version })?;
+    }
+    writer.publish()
+}
+
+fn pairs(mut records: Records) -> Records {
+    records.retain(|_, (_, value)| value.is_some());
+    records
+}
+
+/// The map of these tables, which are given oldest first.
+fn map_of(tables: &[Table]) -> Result<Records, SnapshotError> {
+    let mut records = Records::new();
+    for (table, part) in tables.iter().flat_map(|table| [(table, Part::Pairs), (table, Part::Tombstones)]) {
+        let mut cursor = Cursor::new(table.clone(), part, Direction::Ascending, Access::Blocking);
+        while cursor.key().is_some() {
+            let Record { key, value, version, .. } = cursor.record()?;
+            records.insert(key.into(), (version, (part == Part::Pairs).then(|| value.into())));
+            cursor.step()?;
+        }
+    }
+    Ok(pairs(records))
+}
+
+fn tables_of(fs: &ModelFs, wal: &Wal<ModelFs>) -> TableDir<ModelFs> {
+    TableDir::new(fs.clone(), dir(), wal.disk_id(), BlockCache::new(0))
+        .guarded(wal.guard())
+        .with_block_bytes(256)
+}
+
+/// Starts on what a crash has left, and checks all of it. Returns the index of the recorded snapshot, and how many calls the disk
+/// had seen before the tables' turn.
+pub(super) fn start(disk: &ModelFs, story: &Story) -> Result<(u64, u64), String> {
+    let (wal, state) = open_and_read(disk)?;
+    story.place(&state)?;
+    let (dir, index, calls) = (tables_of(disk, &wal), state.base().index.0, disk.calls());
+    let tables = dir.recover(index).map_err(|error| error.to_string())?;
+    let found = map_of(&tables).map_err(|error| error.to_string())?;
+    if found != pairs(changes(TableName { after: 0, through: index })) {
+        return Err(format!("{tables:?} are not the map at index {index}"));
+    }
+    let left = dir.list().map_err(|error| error.to_string())?;
+    let has_temporary = disk.files().iter().any(|path| path.to_string_lossy().contains("tmp-"));
+    if has_temporary || !left.iter().copied().eq(tables.iter().map(Table::name)) {
+        return Err(format!("index {index} needs {tables:?}, and {:?} are left", disk.files()));
+    }
+    Ok((index, calls))
+}
+
+impl Node {
+    /// With `photos`, the log's world remembers every moment.
+    pub(super) fn new(photos: bool) -> Self {
+        let mut log = World::new(1, photos);
+        Self { dir: tables_of(&log.fs.clone(), log.wal()), log, recorded: 0 }
+    }
+
+    /// The index of the newest snapshot.
+    fn latest(&self) -> u64 {
+        self.log.story.now().base().index.0
+    }
+
+    fn last(&self) -> u64 {
+        self.log.story.now().last().index.0
+    }
+
+    pub(super) fn run(&mut self, script: &[Step]) {
+        for step in script {
+            self.step(*step).unwrap_or_else(|failure| panic!("{step:?}: {failure:?}"));
+        }
+    }
+
+    pub(super) fn step(&mut self, step: Step) -> Result<(), Failure> {
+        match step {
+            Step::Snapshot(entries) => {
+                let name = TableName { after: self.latest(), through: self.latest() + entries as u64 };
+                if self.last() < name.through {
+                    self.log.run(&[Act::Append(entries, 8), Act::Sync])?;
+                    self.recorded = name.after;
+                }
+                write(self.dir.create(name, 0)?, &changes(name))?;
+                self.log.act(Act::Snapshot(0))?;
+            }
+            Step::Install(after, through) => {
+                let name = TableName { after, through };
+                let records = if after == 0 { pairs(changes(name)) } else { changes(name) };
+                write(self.dir.receive(name, self.recorded)?, &records)?;
+                self.log.act(Act::Install(through - self.last()))?;
+            }
+            Step::Record => {
+                self.log.act(Act::Sync)?;
+                self.recorded = self.latest();
+                self.log.act(Act::Chores)?;
+            }
+            Step::Merge(from, tombstones) => {
+                let tables = self.dir.open_cover(self.latest())?;
+                assert!(self.dir.merge(&tables[from..], self.recorded, tombstones, || false)?.is_some());
+            }
+            Step::Unlink => self.dir.unlink_obsolete(self.recorded, true)?,
+            Step::Kill => self.restart(Act::Kill)?,
+            Step::PowerCut(seed) => self.restart(Act::PowerCut(seed))?,
+        }
+        Ok(())
+    }
+
+    fn restart(&mut self, crash: Act) -> Result<(), Failure> {
+        self.log.act(crash)?;
+        (self.dir, self.recorded) = (tables_of(&self.log.fs.clone(), self.log.wal()), self.latest());
+        Ok(self.dir.recover(self.recorded).map(drop)?)
+    }
+
+    /// Lets another thread do all of `work` after `calls` more calls. The result says whether it has. That thread would wait for a
+    /// directory sync to return, so these do not count.
+    pub(super) fn meanwhile(
+        &self,
+        mut calls: u64,
+        work: impl FnOnce(&TableDir<ModelFs>) + Send + 'static,
+    ) -> Box<dyn FnOnce() -> bool> {
+        let pending = Arc::new(Mutex::new(Some((work, self.dir.clone()))));
+        let due = pending.clone();
+        self.log.fs.after_each_call(move |op| {
+            calls = calls.saturating_sub((op != Op::SyncDir).into());
+            if calls == 0 && op != Op::SyncDir {
+                let taken = due.lock().unwrap().take();
+                taken.into_iter().for_each(|(work, dir)| work(&dir));
+            }
+        });
+        Box::new(move || pending.lock().unwrap().take().is_none())
+    }
+}
+
+/// Checks that a start on `disk` succeeds, and that the next one finds the same snapshot after any of these power cuts.
+pub(super) fn start_twice(disk: &ModelFs, story: &Story, cuts: &[Cut], when: &str) {
+    let (index, _) = start(disk, story).unwrap_or_else(|error| panic!("{error}\n{when}"));
+    for cut in cuts {
+        let later = start(&disk.cut(*cut), story).map(|(index, _)| index);
+        assert_eq!(later, Ok(index), "{when}, a start, and a power cut ({cut:?})");
+    }
+}

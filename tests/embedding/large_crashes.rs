@@ -1,0 +1,105 @@
+//! The crash explorer for a private map that outgrows its memory. One run moves to tables, and writes, merges and unlinks them; its
+//! disk is crashed after each call that changes it. What is left must open as the map after some transaction, no earlier than the
+//! last acknowledged one.
+//!
+//! By default a sample is explored; `RAFTMAP_EXHAUSTIVE=1` explores all. The node's threads may order their calls differently in a
+//! replay.
+
+use std::collections::{BTreeMap, HashSet};
+
+use raftmap::{Keys, Node, OpenOptions, Transacted, Transaction};
+use raftmap_storage::model::{Cut, ModelFs, Op, Random};
+use support::{DEADLINE, eventually, finishes};
+
+/// A map moves to tables at 192 KiB under this limit.
+const MEMORY: u64 = 1 << 20;
+const KEYS: u64 = 90;
+const TRANSACTIONS: u8 = 36;
+/// The crashes of a sample.
+const SAMPLE: u64 = 24;
+
+type Model = BTreeMap<Vec<u8>, Vec<u8>>;
+
+async fn open(disk: &ModelFs) -> Result<Node, Box<dyn std::error::Error>> {
+    Ok(finishes(Node::open_on(disk.clone(), "/map".into(), OpenOptions::new().memory(MEMORY))).await?)
+}
+
+fn calls_on_tables(disk: &ModelFs, op: Op) -> usize {
+    disk.trace().iter().filter(|call| call.op == op && call.path.to_string_lossy().contains("table-")).count()
+}
+
+/// Returns the map after each transaction, with the number of calls that the disk had seen when that was acknowledged.
+async fn run(disk: &ModelFs, random: &mut Random) -> Vec<(u64, Model)> {
+    let (node, mut states) = (open(disk).await.unwrap(), vec![(0, Model::new())]);
+    let map = node.with_deadline(DEADLINE);
+    for number in 0..TRANSACTIONS {
+        let (mut transaction, mut model) = (Transaction::new(), states.last().unwrap().1.clone());
+        let first = random.below(KEYS);
+        for key in (first..first + 10).map(|at| format!("key/{}", at * 7 % KEYS).into_bytes()) {
+            if random.one_in(6) {
+                transaction = transaction.delete(&key);
+                model.remove(&key);
+            } else {
+                transaction = transaction.put(&key, [number; 4_000]);
+                model.insert(key, vec![number; 4_000]);
+            }
+        }
+        assert!(matches!(map.commit(transaction).await.unwrap(), Transacted::Done { .. }));
+        states.push((disk.calls(), model));
+    }
+    node.compact().await.unwrap();
+    eventually("tables are unlinked", async || calls_on_tables(disk, Op::Remove) > 1).await;
+    node.shutdown().await.unwrap();
+    states
+}
+
+async fn recover(disk: &ModelFs) -> Result<Model, Box<dyn std::error::Error>> {
+    let node = open(disk).await?;
+    let (map, mut model) = (node.with_deadline(DEADLINE), Model::new());
+    let mut pairs = map.pairs(Keys::prefix("key/"));
+    while let Some(pair) = pairs.next().await {
+        let pair = pair?;
+        model.insert(pair.key.into(), pair.value.into());
+    }
+    map.put("recovered", "").await?;
+    node.crash();
+    Ok(model)
+}
+
+#[tokio::test]
+async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_call() {
+    let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
+    let (disk, mut random, mut seen) = (ModelFs::new(seed), Random::new(seed), HashSet::new());
+    disk.keep_photos();
+    disk.keep_trace();
+    let states = run(&disk, &mut random).await;
+    let photos = disk.take_photos();
+    let [written, unlinked] = [Op::Persist, Op::Remove].map(|op| calls_on_tables(&disk, op));
+
+    for (at, (call, photo)) in photos.iter().enumerate() {
+        let until = photos.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
+        let acked = states.iter().rposition(|(calls, _)| *calls < until).unwrap();
+        let some = random.next_u64();
+        for cut in
+            [None, Some(Cut::LoseAll), Some(Cut::KeepAll), Some(Cut::Some(some)), Some(Cut::Torn(some))]
+        {
+            if !is_exhaustive && random.below(5 * photos.len() as u64) >= SAMPLE {
+                continue;
+            }
+            let left = cut.map_or_else(|| photo.kill(), |cut| photo.cut(cut));
+            if seen.insert((left.fingerprint(), acked)) {
+                let when = format!("seed {seed}: {cut:?} at call {call}, after transaction {acked}");
+                let found = recover(&left)
+                    .await
+                    .unwrap_or_else(|error| panic!("{when}: {}", raftmap::chain(&*error)));
+                assert!(
+                    states[acked..].iter().take(2).any(|(_, model)| *model == found),
+                    "{when}: another map"
+                );
+            }
+        }
+    }
+    println!("{written} tables written, {unlinked} unlinked, {} cuts, {} states", photos.len(), seen.len());
+    assert!(written > 3 && seen.len() > 3);
+}
