@@ -141,3 +141,49 @@ fn the_cover_leaves_out_contained_and_later_tables_and_names_a_gap() {
     assert_eq!(cover(&all[1..], 9), Err(TableName { after: 0, through: 4 }));
     assert_eq!(cover(&all, 0), Ok(Vec::new()));
 }
+
+#[test]
+fn a_table_has_golden_bytes_and_a_later_version_is_no_damage() {
+    let golden = [
+        // magic
+        "5241465454424c01",
+        // the value that lies apart
+        "787878787878787878787878787878787878787878787878787878787878787878",
+        // pairs: the data block
+        "01610400310162ac02010821acd3bf6f00000000050000001000000002000000",
+        // pairs: the root, with its filter
+        "00292087f0a62f86b80f000000000700000001000000",
+        // tombstones: the data block
+        "01630500000000000400000001000000",
+        // tombstones: the root
+        "005f10acf2c5a92a55000000000700000001000000",
+        // footer: disk id, after, through, horizon
+        "0707070707070707070707070707070700ac0203",
+        // footer: pairs
+        "022401491634175f6001610162",
+        // footer: tombstones
+        "0101016f157b60521f01630163",
+        // length, version, CRC-32
+        "2e00000001000000dcd1fe1c",
+    ];
+    let (dir, name) = (directory(64), TableName { after: 0, through: 300 });
+    let mut writer = dir.create(name, 3).unwrap();
+    for (part, key, value, version) in [
+        (Part::Pairs, b"a", &b"1"[..], 4),
+        (Part::Pairs, b"b", &[b'x'; 33], 300),
+        (Part::Tombstones, b"c", b"", 5),
+    ] {
+        writer.add(Record { part, key, value, version }).unwrap();
+    }
+    writer.publish().unwrap().verify().unwrap();
+    let path = Path::new("/data/table-0000000000000000-000000000000012c");
+    let mut bytes = dir.fs.peek(path).unwrap();
+    assert_eq!(bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>(), golden.concat());
+
+    let (footer, crc) = (bytes.len() - golden[6..].concat().len() / 2, bytes.len() - 4);
+    bytes[crc - 4] = 2;
+    let checksum = crc32fast::hash(&bytes[footer..crc]);
+    bytes[crc..].copy_from_slice(&checksum.to_le_bytes());
+    dir.fs.put(path, bytes);
+    assert!(matches!(dir.open(name), Err(SnapshotError::Unsupported { .. })));
+}
