@@ -22,6 +22,7 @@ use raftmap_net::frame::header;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::ModelFs;
 use raftmap_storage::snapshot::{Header, Writer, file_name};
+use raftmap_storage::table::{BlockCache, Part, Record, TableDir, TableName};
 use raftmap_storage::types::{
     ClusterId, DiskId, Entry, Index, Membership, NodeId, Position, SnapshotId, Term,
 };
@@ -33,6 +34,7 @@ fn main() {
     answers();
     read_snapshots();
     snapshots();
+    tables();
     config();
     spans();
     certificates();
@@ -45,6 +47,27 @@ fn save(target: &str, name: &str, parts: &[&[u8]]) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../fuzz/corpus").join(target);
     std::fs::create_dir_all(&dir).unwrap();
     std::fs::write(dir.join(name), parts.concat()).unwrap();
+}
+
+/// Files with no records, few, and a deep index; and bytes of no meaning for the two kinds of edits.
+fn tables() {
+    let (fs, dir, name) = (ModelFs::new(1), Path::new("/data"), TableName { after: 0, through: 200 });
+    fs.create_dir_all(dir).unwrap();
+    for (count, block_bytes) in [(0, 64), (1, 64), (6, 16), (12, 128), (30, 16)] {
+        let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
+        let mut writer = tables.with_block_bytes(block_bytes).create(name, 0).unwrap();
+        for number in 1..=count {
+            let part = if number % 3 == 0 { Part::Tombstones } else { Part::Pairs };
+            let value = vec![number; usize::from(number % 3) * 5];
+            writer.add(Record { part, key: &[number], value: &value, version: number.into() }).unwrap();
+        }
+        writer.publish().unwrap();
+        save("table", &format!("file_{count:02}"), &[&[0], &fs.peek(&dir.join(name.to_string())).unwrap()]);
+    }
+    for (kind, shape) in [1, 2].into_iter().flat_map(|kind| (0..4).map(move |shape| (kind, shape))) {
+        let noise: Vec<u8> = (0..=u8::MAX).map(|at| blake3::hash(&[shape, at]).as_bytes()[0]).collect();
+        save("table", &format!("edits_{kind}_{shape}"), &[&[kind, shape, 39 - 9 * shape], &noise]);
+    }
 }
 
 /// Two runs of session 1 each: the second repeats a sequence number of the first, or continues it.

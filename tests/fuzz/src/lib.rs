@@ -24,6 +24,7 @@ mod resp;
 mod session_table;
 mod snapshot;
 mod span;
+mod table;
 mod wal;
 mod words;
 
@@ -51,6 +52,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "frame", run: frame::frame },
     Target { name: "message", run: message::message },
     Target { name: "snapshot", run: snapshot::snapshot },
+    Target { name: "table", run: table::table },
     Target { name: "raft_step", run: raft_step::raft_step },
     Target { name: "session_table", run: session_table::session_table },
     Target { name: "span", run: span::span },

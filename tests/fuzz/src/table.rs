@@ -1,0 +1,236 @@
+//! Tables that anybody could have written. No read panics, goes on for ever or takes memory out of proportion to the file. A
+//! table with edited bytes gives its own records or reports damage, unless its checksums were made to fit again.
+
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::path::Path;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::model::ModelFs;
+use raftmap_storage::table::{
+    Access, BlockCache, Changes, Cursor, Direction, Part, Record, Table, TableDir, TableError, TableName,
+    Tombstones,
+};
+use raftmap_storage::types::DiskId;
+
+use crate::input::Input;
+use crate::memory;
+
+const NAME: TableName = TableName { after: 0, through: u64::MAX };
+const CACHE_BYTES: usize = 16 << 10;
+/// A cursor holds a block of each level, of which there are at most 64, and a merge has four cursors.
+const HEAP_PER_BYTE: usize = 4 * 70;
+/// Handles may share a block, so a repair could otherwise take exponential time.
+const REPAIRS_MAX: usize = 400;
+const TRAILER: usize = 12;
+
+/// The version and the value of each key.
+type Records = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
+
+/// Input: what it is; then a file, or records and edits of their table.
+pub(crate) fn table(data: &[u8]) {
+    let mut input = Input::new(data);
+    let kind = input.below(3);
+    if kind == 0 {
+        read(repaired(input.rest().into()), None);
+        return;
+    }
+    let (written, parts) = write(&mut input);
+    let file = edited(written.clone(), &mut input);
+    if kind == 1 {
+        assert!(repaired(written.clone()) == written, "the repair changes an intact table");
+        let is_intact = file == written;
+        assert_eq!(read(file, Some(&parts)), is_intact, "the verdict of verify");
+    } else {
+        read(repaired(file), None);
+    }
+}
+
+/// A table by the real writer, and what its parts hold.
+fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
+    let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
+    fs.create_dir_all(dir).expect("a sound disk");
+    let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
+    let mut writer = tables.with_block_bytes(16 << input.below(4)).create(NAME, 0).expect("a sound disk");
+    let mut parts = [Records::new(), Records::new()];
+    for _ in 0..input.below(40) {
+        let shape = input.byte();
+        let key =
+            [&b"kkkkkk"[..usize::from(shape & 3) * 2], input.take(usize::from(shape >> 2 & 3))].concat();
+        let is_tombstone = shape >> 4 & 3 == 0;
+        let value = vec![shape; if is_tombstone { 0 } else { [0, 3, 20, 70][usize::from(shape >> 6)] }];
+        parts[usize::from(!is_tombstone)].remove(&key);
+        parts[usize::from(is_tombstone)].insert(key, (input.number().max(1), value));
+    }
+    for (part, records) in [Part::Pairs, Part::Tombstones].into_iter().zip(&parts) {
+        for (key, (version, value)) in records {
+            writer.add(Record { part, key, value, version: *version }).expect("a sound disk");
+        }
+    }
+    writer.publish().expect("a sound disk");
+    (fs.peek(&dir.join(NAME.to_string())).expect("it was published"), parts)
+}
+
+/// Offsets count from the end, where the footer and the roots are.
+fn edited(mut file: Vec<u8>, input: &mut Input<'_>) -> Vec<u8> {
+    for _ in 0..input.below(5) {
+        let at = file.len() - 1 - usize::from(input.u16()) % file.len();
+        match input.below(8) {
+            0..3 => file[at] ^= 1 << input.below(8),
+            3..6 => file[at] = input.byte(),
+            6 => file.insert(at, input.byte()),
+            _ => file.truncate(at + 1),
+        }
+    }
+    file
+}
+
+/// Makes as many checksums fit as can be reached. It knows the format from FORMAT.md, not from the reader.
+fn repaired(file: Vec<u8>) -> Vec<u8> {
+    let mut repair = Repair { file, left: REPAIRS_MAX };
+    repair.footer();
+    repair.file
+}
+
+struct Repair {
+    file: Vec<u8>,
+    left: usize,
+}
+
+/// Each method stops with `None` at bytes that it cannot follow.
+impl Repair {
+    fn word(&self, at: usize) -> Option<usize> {
+        Some(u32::from_le_bytes(*self.file.get(at..)?.first_chunk()?) as usize)
+    }
+
+    fn varint(&self, at: &mut usize) -> Option<usize> {
+        let bytes = self.file.get(*at..)?;
+        let length = 1 + bytes.iter().take(10).position(|byte| *byte < 0x80)?;
+        *at += length;
+        Some(bytes[..length].iter().rev().fold(0, |number, byte| number << 7 | usize::from(byte & 0x7f)))
+    }
+
+    fn skip_key(&self, at: &mut usize) -> Option<()> {
+        let length = self.varint(at)?;
+        at.checked_add(length).map(|end| *at = end)
+    }
+
+    fn put_crc(&mut self, at: usize, covered: Range<usize>) -> Option<()> {
+        let crc = crc32fast::hash(self.file.get(covered)?);
+        self.file.get_mut(at..at + 4).map(|bytes| bytes.copy_from_slice(&crc.to_le_bytes()))
+    }
+
+    fn footer(&mut self) -> Option<()> {
+        let trailer = self.file.len().checked_sub(TRAILER)?;
+        let start = trailer.checked_sub(self.word(trailer)?)?;
+        self.parts(start + 16);
+        self.put_crc(trailer + 8, start..trailer + 8)
+    }
+
+    fn parts(&mut self, mut at: usize) -> Option<()> {
+        (0..3).try_for_each(|_| self.varint(&mut at).map(drop))?;
+        for _ in 0..2 {
+            if self.varint(&mut at)? > 0 {
+                let (_bytes, levels) = (self.varint(&mut at)?, self.varint(&mut at)?);
+                self.handle(&mut at, Some(levels.min(64)))?;
+                (0..2).try_for_each(|_| self.skip_key(&mut at))?;
+            }
+        }
+        Some(())
+    }
+
+    /// It points to a block of this level, where 0 is that of data, or to a value.
+    fn handle(&mut self, at: &mut usize, level: Option<usize>) -> Option<()> {
+        self.left = self.left.checked_sub(1)?;
+        let (offset, length) = (self.varint(at)?, self.varint(at)?);
+        let bytes = offset..offset.checked_add(length).filter(|end| *end <= self.file.len())?;
+        level.and_then(|level| self.block(bytes.clone(), level));
+        *at += 4;
+        self.put_crc(*at - 4, bytes)
+    }
+
+    fn block(&mut self, bytes: Range<usize>, level: usize) -> Option<()> {
+        let count = self.word(bytes.end.checked_sub(4)?)?;
+        let offsets = bytes.end.checked_sub(4 * (count + 2))?;
+        for entry in 0..count {
+            self.entry(bytes.start + self.word(offsets + 4 * entry)?, level);
+        }
+        Some(())
+    }
+
+    fn entry(&mut self, mut at: usize, level: usize) -> Option<()> {
+        self.skip_key(&mut at)?;
+        if level == 0 {
+            let (_version, _is_apart) = (self.varint(&mut at)?, self.varint(&mut at).filter(|it| *it == 1)?);
+        }
+        self.handle(&mut at, level.checked_sub(1))
+    }
+}
+
+/// The result of a read, unless it has reported damage. The disk itself never fails.
+fn unless_damaged<T>(result: Result<T, TableError>) -> Option<T> {
+    result.inspect_err(|error| assert!(error.is_damage(), "{error}")).ok()
+}
+
+/// Makes every kind of read, and holds the results against `parts`. Returns whether the table verifies.
+fn read(file: Vec<u8>, parts: Option<&[Records; 2]>) -> bool {
+    let (fs, path, length) = (ModelFs::new(1), Path::new("/data/table"), file.len());
+    fs.put(path, file);
+    let file = fs.open(path, false).expect("it was put there");
+    memory::within(HEAP_PER_BYTE * length + CACHE_BYTES + memory::SLACK, "a table", || {
+        let Ok(table) = Table::open(file, path, &BlockCache::new(CACHE_BYTES as u64)) else { return false };
+        let is_sound = unless_damaged(table.verify().map_err(TableError::from)).is_some();
+        for part in [Part::Pairs, Part::Tombstones] {
+            let expected = parts.map(|parts| &parts[part as usize]);
+            for direction in [Direction::Ascending, Direction::Descending] {
+                let is_whole = unless_damaged(scan(&table, part, direction, expected)).is_some();
+                assert!(is_whole || !is_sound || parts.is_none(), "a read fails, and verify finds nothing");
+            }
+            for (key, record) in expected.into_iter().flatten() {
+                let found = unless_damaged(get(&table, part, key));
+                assert!(
+                    found.is_none_or(|found| found.as_ref() == Some(record)),
+                    "another record for {key:?}"
+                );
+            }
+        }
+        let merged = Changes::merged(&[table.clone(), table], Tombstones::KeepRecent).expect("two tables");
+        unless_damaged(merged.for_each(|| false, |_| Ok(())));
+        is_sound
+    })
+}
+
+fn get(table: &Table, part: Part, key: &[u8]) -> Result<Option<(u64, Vec<u8>)>, TableError> {
+    let Some(found) = table.get(part, key, Access::Blocking)? else { return Ok(None) };
+    Ok(Some((found.version, table.value(&found, Access::Blocking)?.into())))
+}
+
+/// Walks a part. Each of its first keys is also looked up, and sought with and without the disk.
+fn scan(
+    table: &Table,
+    part: Part,
+    direction: Direction,
+    expected: Option<&Records>,
+) -> Result<(), TableError> {
+    let cursor = |access| Cursor::new(table.clone(), part, direction, access);
+    let (mut walking, mut seeking, mut count) = (cursor(Access::Blocking), cursor(Access::Blocking), 0);
+    while walking.key().is_some() {
+        let Record { key, value, version, .. } = walking.record()?;
+        assert!(
+            expected.is_none_or(|all| all.get(key) == Some(&(version, value.into()))),
+            "{key:?} is wrong"
+        );
+        if count < 40 {
+            get(table, part, key)?;
+            seeking.seek(key)?;
+            assert!(expected.is_none() || seeking.key() == Some(key), "a seek misses {key:?}");
+            let mut cached = cursor(Access::Cached);
+            let _may_miss = cached.seek(&[key, b"\0"].concat()).and_then(|()| cached.shared());
+        }
+        count += 1;
+        assert!(count <= table.file_bytes().pow(2), "a scan does not end");
+        walking.step()?;
+    }
+    assert!(expected.is_none_or(|all| all.len() as u64 == count), "a scan has ended after {count} records");
+    Ok(())
+}
