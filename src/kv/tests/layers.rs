@@ -109,7 +109,7 @@ fn random_read(rng: &mut Rng, key: impl Fn(&mut Rng) -> Bytes) -> SnapshotRead {
     }
 }
 
-fn for_each_seed(test: &str, seeds: std::ops::Range<u64>, play: fn(u64)) {
+pub(super) fn for_each_seed(test: &str, seeds: std::ops::Range<u64>, play: fn(u64)) {
     let only = std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok());
     for seed in only.map_or(seeds, |seed: u64| seed..seed + 1) {
         let played = std::panic::catch_unwind(|| play(seed));

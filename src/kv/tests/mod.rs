@@ -1,6 +1,7 @@
 //! Tests of the map: a log that is written by hand, and one story or one table a test.
 #![allow(clippy::disallowed_methods, reason = "a seed may come from the environment")]
 
+mod catching_up;
 mod commands;
 mod content;
 mod expiry;

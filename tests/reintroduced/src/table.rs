@@ -49,7 +49,7 @@ mod tests {
     fn numbers_rise_without_a_gap() {
         let numbers: Vec<u32> =
             bugs().map(|bugs| bugs.iter().map(|bug| bug.number).collect()).unwrap_or_default();
-        assert_eq!(numbers, (1..=121).collect::<Vec<u32>>());
+        assert_eq!(numbers, (1..=128).collect::<Vec<u32>>());
     }
 
     #[test]

@@ -1,0 +1,281 @@
+//! Three members apply one log, each with tables of its own. Their flushes, merges, unlinks and transfers of changes advance in
+//! steps, between which the power is cut and disks are lost. After each step the member's map must be the plain map at its index.
+//!
+//! A snapshot's file and its record are values here: `storage/tests/crash/tables` has them on the disk.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::model::{Cut, ModelFs, Random};
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::{BlockCache, Changes, Part, Record, Table, TableDir, TableName, Tombstones};
+use raftmap_storage::types::DiskId;
+
+use super::layers::for_each_seed;
+use super::*;
+
+const KEYS: u64 = 10;
+const STEPS: u32 = 1_000;
+
+type Plain = BTreeMap<Bytes, Versioned>;
+
+/// The committed entries, and the plain map after each. The first opens the session of the others.
+struct History {
+    requests: Vec<Request>,
+    states: Vec<Plain>,
+}
+
+/// A snapshot's content without pairs. Index 0 stands for none.
+#[derive(Clone, Default)]
+struct Snapshot {
+    index: u64,
+    content: Vec<u8>,
+}
+
+/// Another member's changes, on their way.
+struct Transfer {
+    name: TableName,
+    records: Vec<(Part, Vec<u8>, Vec<u8>, u64)>,
+    snapshot: Snapshot,
+}
+
+enum Merge {
+    /// The inputs, and the recorded index at that time.
+    Queued(Vec<Table>, u64, Tombstones),
+    Written(Vec<Table>, Table),
+}
+
+struct Member {
+    fs: ModelFs,
+    dir: TableDir<ModelFs>,
+    map: StateMachine,
+    /// The newest snapshot, and the one that a restart begins from.
+    latest: Snapshot,
+    recorded: Snapshot,
+    /// The state whose tree was frozen, until its table is written.
+    flush: Option<Image>,
+    merges: Vec<Merge>,
+    /// A received snapshot whose table is written.
+    arrived: Option<Snapshot>,
+}
+
+/// How often the rare steps were taken.
+#[derive(Debug, Default)]
+struct Tally {
+    merges: u32,
+    installs_of_changes: u32,
+}
+
+fn key(number: u64) -> String {
+    format!("k{number}")
+}
+
+fn directory(fs: &ModelFs) -> TableDir<ModelFs> {
+    TableDir::new(fs.clone(), Path::new("/data"), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(96)
+}
+
+impl History {
+    fn new() -> Self {
+        Self { requests: vec![Request::Open { owner: ALICE }], states: vec![Plain::new(); 2] }
+    }
+
+    /// The entry at `index`, which is committed now if it is the next.
+    fn request(&mut self, index: u64, random: &mut Random) -> Request {
+        if index > self.requests.len() as u64 {
+            let (key, value) = (key(random.below(KEYS)), index.to_string());
+            let mut state = self.states.last().unwrap().clone();
+            let command = if random.one_in(2) {
+                state.insert(bytes(&key), Versioned { value: bytes(&value), version: index });
+                put(&key, &value)
+            } else {
+                state.remove(key.as_bytes());
+                delete(&key)
+            };
+            let id = RequestId { session: SessionId(1), sequence: index - 1, acked_below: index - 1 };
+            self.requests.push(Request::Write { owner: ALICE, write: Write { id, command } });
+            self.states.push(state);
+        }
+        self.requests[index as usize - 1].clone()
+    }
+}
+
+impl Snapshot {
+    fn map_on(&self, tables: Vec<Table>) -> StateMachine {
+        if self.index == 0 {
+            return StateMachine::new(SMALL);
+        }
+        let mut restore = Restore::for_tables();
+        restore.feed(&self.content).unwrap();
+        restore.finish_on(tables).unwrap().blocking()
+    }
+}
+
+impl Member {
+    fn on_new_disk() -> Self {
+        let fs = ModelFs::new(1);
+        fs.create_dir_all(Path::new("/data")).unwrap();
+        Self::start(fs, Snapshot::default())
+    }
+
+    fn start(fs: ModelFs, recorded: Snapshot) -> Self {
+        let dir = directory(&fs);
+        let map = recorded.map_on(dir.recover(recorded.index).unwrap());
+        Self {
+            fs,
+            dir,
+            map,
+            latest: recorded.clone(),
+            recorded,
+            flush: None,
+            merges: Vec::new(),
+            arrived: None,
+        }
+    }
+
+    fn applied(&self) -> u64 {
+        self.map.applied_index().0
+    }
+
+    fn apply(&mut self, history: &mut History, random: &mut Random) {
+        let index = self.applied() + 1;
+        let proposal = Proposal { at: LogTime(0), request: history.request(index, random) };
+        self.map.apply(Position::new(index, 1), proposal).unwrap();
+    }
+
+    /// Freezes the tree, or writes the frozen one. An install may have come in between.
+    fn advance_snapshot(&mut self) {
+        let Some(image) = self.flush.take() else {
+            self.map.freeze();
+            self.map = self.map.blocking();
+            self.flush = Some(self.map.image()).filter(|image| image.frozen().is_some());
+            return;
+        };
+        let frozen = image.frozen().unwrap();
+        let mut writer = self.dir.create(frozen.name(), frozen.horizon()).unwrap();
+        frozen.records().for_each(|record| writer.add(record).unwrap());
+        if self.map.replace_frozen(&writer.publish().unwrap()).is_some() {
+            let index = image.applied().index.0;
+            let content = image.into_chunks_without_pairs().flat_map(Result::unwrap).collect();
+            self.latest = Snapshot { index, content };
+        }
+    }
+
+    /// Begins one of two merges, writes its table, or adopts that.
+    fn advance_merge(&mut self, random: &mut Random, tally: &mut Tally) {
+        let (at, tables) = (random.below(2) as usize, self.map.tables());
+        let next = match (at < self.merges.len()).then(|| self.merges.remove(at)) {
+            None => {
+                let inputs = tables[random.below(tables.len() as u64) as usize..].to_vec();
+                let tombstones = if random.one_in(4) { Tombstones::DropAll } else { Tombstones::KeepRecent };
+                Some(Merge::Queued(inputs, self.recorded.index, tombstones))
+            }
+            Some(Merge::Queued(mut inputs, recorded, tombstones)) => {
+                self.dir.merge(&inputs, recorded, tombstones, || false).unwrap().map(|merged| {
+                    inputs.retain(|input| input.name().through <= merged.name().through);
+                    Merge::Written(inputs, merged)
+                })
+            }
+            Some(Merge::Written(inputs, merged)) => {
+                tally.merges += u32::from(self.map.replace_tables(&inputs, &merged));
+                None
+            }
+        };
+        self.merges.extend(next);
+    }
+
+    /// What a member whose tables reach `index` lacks of this one's newest snapshot.
+    fn changes_since(&self, index: u64) -> Option<Transfer> {
+        let (changes, mut records) = (Changes::since(self.map.tables(), index)?, Vec::new());
+        let keep = |record: Record<'_>| {
+            records.push((record.part, record.key.into(), record.value.into(), record.version));
+            Ok(())
+        };
+        changes.for_each(|| false, keep).unwrap();
+        Some(Transfer { name: changes.name(), records, snapshot: self.latest.clone() })
+    }
+
+    fn receive(&mut self, Transfer { name, records, snapshot }: Transfer) {
+        let mut writer = match self.dir.receive(name, self.recorded.index) {
+            Err(SnapshotError::Mismatch { .. }) => return,
+            writer => writer.unwrap(),
+        };
+        for (part, key, value, version) in records {
+            writer.add(Record { part, key: &key, value: &value, version }).unwrap();
+        }
+        writer.publish().unwrap();
+        self.arrived = Some(snapshot);
+    }
+
+    fn install(&mut self, tally: &mut Tally) {
+        let Some(snapshot) = self.arrived.take().filter(|it| it.index > self.applied()) else { return };
+        self.map = snapshot.map_on(self.dir.open_cover(snapshot.index).unwrap());
+        tally.installs_of_changes += u32::from(self.map.tables().len() > 1);
+        self.latest = snapshot;
+    }
+
+    /// Cuts the power after one of the calls of the last step. Another thread may have unlinked tables at that point.
+    fn cut_power(&mut self, mut photos: Vec<(u64, ModelFs)>, random: &mut Random) {
+        let (_, disk) = photos.swap_remove(random.below(photos.len() as u64) as usize);
+        if random.one_in(2) {
+            directory(&disk).unlink_obsolete(self.recorded.index, true).unwrap();
+        }
+        *self = Self::start(disk.cut(Cut::Some(random.next_u64())), self.recorded.clone());
+    }
+
+    fn check(&self, history: &History, random: &mut Random) {
+        let (index, key) = (self.applied(), key(random.below(KEYS)));
+        let plain = &history.states[index as usize];
+        let pairs = self.map.scan(&Scan::prefix("")).unwrap().pairs.into_iter();
+        let found: Plain =
+            pairs.map(|it| (it.key, Versioned { value: it.value, version: it.version })).collect();
+        assert!(
+            found == *plain && self.map.len() == plain.len(),
+            "the map at index {index} is wrong: {found:?}"
+        );
+        assert_eq!(
+            self.map.get(key.as_bytes()).unwrap().as_ref(),
+            plain.get(key.as_bytes()),
+            "index {index}"
+        );
+    }
+}
+
+fn play(seed: u64) {
+    let (mut random, mut history, mut tally) = (Random::new(seed), History::new(), Tally::default());
+    let mut members = [(); 3].map(|()| Member::on_new_disk());
+    let mut transfers = [None, None, None];
+    for _ in 0..STEPS {
+        let (at, sender, step) = (random.below(3) as usize, random.below(3) as usize, random.below(40));
+        if step < 6 && transfers[at].is_none() {
+            transfers[at] = members[sender].changes_since(members[at].recorded.index);
+            continue;
+        }
+        let member = &mut members[at];
+        member.fs.keep_photos();
+        match step {
+            0..3 => transfers[at].take().into_iter().for_each(|transfer| member.receive(transfer)),
+            3..9 => member.install(&mut tally),
+            9..18 => (0..=random.below(4)).for_each(|_| member.apply(&mut history, &mut random)),
+            18..26 => member.advance_snapshot(),
+            26..29 => member.recorded = member.latest.clone(),
+            29..37 => member.advance_merge(&mut random, &mut tally),
+            37..39 => member.dir.unlink_obsolete(member.recorded.index, true).unwrap(),
+            _ if random.one_in(2) => *member = Member::on_new_disk(),
+            _ => {}
+        }
+        let photos = member.fs.take_photos();
+        if !photos.is_empty() && random.one_in(if photos.len() > 1 { 6 } else { 60 }) {
+            member.cut_power(photos, &mut random);
+        }
+        member.check(&history, &mut random);
+    }
+    assert!(tally.merges > 0, "never met: {tally:?}");
+    println!("seed {seed}: {tally:?}");
+}
+
+#[test]
+fn members_that_merge_crash_and_catch_up_agree_with_a_plain_map() {
+    let seeds = std::env::var("RAFTMAP_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
+    for_each_seed("members_that_merge_crash_and_catch_up", 0..seeds, play);
+}
