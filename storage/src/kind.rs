@@ -35,6 +35,8 @@ pub enum Kind {
     AlteredBackup,
     /// A segment or a state file of a data directory.
     PartOfDirectory,
+    /// One table of a map that is larger than memory.
+    Table,
     /// Anything that gzip has compressed.
     Gzip,
     /// The output of this other compressor.
@@ -69,6 +71,7 @@ const BASE64_LINE_MIN: usize = 60;
 /// The first bytes of each kind of file.
 const MAGICS: &[(&[u8], Kind)] = &[
     (b"RAFTSNP", Kind::Backup),
+    (b"RAFTTBL", Kind::Table),
     (b"\xff\xfeR\0A\0F\0T\0S\0N\0P\0", Kind::AlteredBackup),
     (b"\x1f\x8b", Kind::Gzip),
     (b"\x28\xb5\x2f\xfd", Kind::Compressed("zstd")),
@@ -170,7 +173,7 @@ impl Kind {
             Self::DataDirectories(_) => "name one of those",
             Self::DanglingLink(_) => "correct the link, or mount its volume",
             Self::Backup => "`backup::check` checks it, and `raftmap::restore` makes a data directory of it",
-            Self::Snapshot | Self::PartOfDirectory => "name the whole directory",
+            Self::Snapshot | Self::PartOfDirectory | Self::Table => "name the whole directory",
             Self::AlteredBackup => "copy it again as binary data, without a terminal on the way",
             Self::Gzip | Self::Compressed(_) => "decompress it first",
             Self::Archive(_) => "unpack it first",
@@ -214,6 +217,7 @@ impl fmt::Display for Kind {
                 "a backup that has gained or lost bytes, as by a conversion of line endings (CRLF) or other output in its pipe"
             }
             Self::PartOfDirectory => "one file of a data directory, a log segment or a state file",
+            Self::Table => "one table file of a data directory, with only a part of its map",
             Self::Gzip => "compressed with gzip",
             Self::Compressed(program) => return write!(f, "compressed with {program}"),
             Self::Archive(format) => return write!(f, "a {format} archive"),
@@ -272,6 +276,7 @@ mod tests {
         check(&b"UkFGVFNOUAECAAAA".repeat(5), "base64");
         check(&at(16, b"\xed\xda\x0c\xed\x02"), "etcd");
         check(b"RAFTMAP\x01\x01\0", "segment");
+        check(b"RAFTTBL\x01\x01\0", "table");
         check(b"Welcome to host\nRAFTSNP\x01\x02\0", "gained or lost");
         check(b"{\"index\":7,\"pairs\":0}\n", "export");
         check(&"größe".as_bytes()[..3], "text");

@@ -80,5 +80,5 @@ pub use options::{Options, segment_bytes};
 pub use recover::{Recovered, open, open_keeping};
 pub use salvage::{Piece, Salvaged, salvage};
 pub use sealed::{SealedSegment, find};
-pub use verify::{DumpLine, Finding, Part, Summary, dump, in_use, verify};
+pub use verify::{DumpLine, Finding, Part, Summary, TableFinding, dump, in_use, verify, verify_with_tables};
 pub use wal::{Chore, ChoreDone, Counters, DirGuard, Reclaim, Reclaimed, Stats, Synced, Wal};

@@ -62,6 +62,11 @@ impl NodeFile {
         Self { version: FIRST, disk, identity }
     }
 
+    /// Whether the directory may hold what `format` has introduced.
+    pub(crate) fn allows(&self, format: Format) -> bool {
+        self.version >= format as u32
+    }
+
     fn encode(&self) -> [u8; LEN] {
         let mut bytes = [0; LEN];
         bytes[0..8].copy_from_slice(&MAGIC);

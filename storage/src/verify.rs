@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use crate::error::OpenError;
 use crate::fs::{Claim, Fs};
 use crate::lsn::Lsn;
-use crate::node_file::Identity;
+use crate::node_file::{Format, Identity};
 use crate::record::{self, Found, kind_name};
 use crate::recover::{self, Survey};
 use crate::segment::HEADER_LEN;
+use crate::snapshot::{Reader, SnapshotError};
+use crate::table::{self, BlockCache, Table, TableDir};
 use crate::types::{HardState, Position, SnapshotId};
 use crate::{kind, snapshot};
 
@@ -29,6 +31,16 @@ pub enum Finding {
         /// This is the current snapshot, which the log refers to. Others are unlinked at the next open.
         in_force: bool,
     },
+}
+
+/// A table file that was verified and is intact. Only a map that is larger than memory has tables.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct TableFinding {
+    /// The file.
+    pub path: PathBuf,
+    /// The current snapshot needs it. Others are unlinked at the next open.
+    pub in_force: bool,
 }
 
 /// A segment's role in the log.
@@ -66,12 +78,26 @@ pub fn in_use<F: Fs>(fs: &F, dir: &Path) -> Option<OpenError> {
     recover::take_lock(fs, dir, Claim::Look).err().filter(|error| matches!(error, OpenError::InUse { .. }))
 }
 
-/// Checks a directory as [`crate::open`] does, without changing it. Calls `report` for each intact file.
+/// Checks a directory as [`crate::open`] does, without changing it, and also reads every byte of its snapshot's tables. Calls
+/// `report` for each intact segment and snapshot.
 ///
 /// # Errors
 /// The error that opening would return; [`OpenError::InUse`] if the directory is open; [`OpenError::Empty`] if it holds no log;
 /// [`OpenError::Io`], with its [`Kind`](crate::Kind) in words, if it is something else than a data directory.
-pub fn verify<F: Fs>(fs: F, dir: &Path, mut report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
+pub fn verify<F: Fs>(fs: F, dir: &Path, report: impl FnMut(Finding)) -> Result<Summary, OpenError> {
+    verify_with_tables(fs, dir, report, drop)
+}
+
+/// As [`verify`], and calls `report_table` for each intact table.
+///
+/// # Errors
+/// As [`verify`].
+pub fn verify_with_tables<F: Fs>(
+    fs: F,
+    dir: &Path,
+    mut report: impl FnMut(Finding),
+    report_table: impl FnMut(TableFinding),
+) -> Result<Summary, OpenError> {
     kind::expect_log(&fs, dir)?;
     let _lock = recover::take_lock(&fs, dir, Claim::Look)?;
     crate::forgot::check(&fs, dir)?;
@@ -91,6 +117,9 @@ pub fn verify<F: Fs>(fs: F, dir: &Path, mut report: impl FnMut(Finding)) -> Resu
     let state = walked.replay.state;
     recover::verify_snapshot(&fs, dir, state.snapshot.as_ref())?;
     report_snapshots(&fs, &survey, state.snapshot.as_ref(), &mut report);
+    let position = state.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
+    verify_tables(&fs, &survey, state.snapshot.as_ref(), report_table)
+        .map_err(|error| OpenError::of_snapshot(error, dir, position))?;
     Ok(Summary {
         identity: survey.node.identity,
         frames: walked.replay.frames,
@@ -115,6 +144,36 @@ fn report_snapshots<F: Fs>(
             report(Finding::Snapshot { path, in_force });
         }
     }
+}
+
+/// Damage in a table that the snapshot does not need is not an error: no start reads that table.
+fn verify_tables<F: Fs>(
+    fs: &F,
+    survey: &Survey,
+    snapshot: Option<&SnapshotId>,
+    mut report: impl FnMut(TableFinding),
+) -> Result<(), SnapshotError> {
+    let tables = TableDir::new(fs.clone(), &survey.dir, survey.node.disk, BlockCache::new(0));
+    let names = tables.list()?;
+    // In an earlier format, a snapshot's content may begin with any bytes.
+    if names.is_empty() && !survey.node.allows(Format::Fourth) {
+        return Ok(());
+    }
+    let mut needed = Vec::new();
+    if let Some(snapshot) = snapshot {
+        let start = Reader::open_verified(fs, &survey.dir, snapshot)?.content().next().transpose()?;
+        if start.is_some_and(|start| table::are_needed_by(&start)) {
+            needed = tables.open_cover(snapshot.position.index.0)?;
+        }
+    }
+    needed.iter().try_for_each(Table::verify)?;
+    for name in names {
+        let in_force = needed.iter().any(|table| table.name() == name);
+        if in_force || tables.open(name).and_then(|table| table.verify()).is_ok() {
+            report(TableFinding { path: survey.dir.join(name.to_string()), in_force });
+        }
+    }
+    Ok(())
 }
 
 /// One line of a dump.

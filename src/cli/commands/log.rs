@@ -11,7 +11,7 @@ use crate::cli::terminal::output::{List, Style};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
-    /// Check segments and snapshots as `serve` would, and change nothing
+    /// Check segments and snapshots as `serve` would, read all tables, and change nothing
     #[command(
         after_help = "Exit codes: 0 intact (unacknowledged bytes after the end of the log are not damage), 1 damaged (the location \
                             is printed), 5 in use, unreadable or no data directory.\nExample: raftmap log verify --dir data/1"
@@ -41,8 +41,17 @@ pub(crate) fn run(command: Command, style: Style) -> Outcome {
 }
 
 fn verify(dir: &Path, style: Style) -> Outcome {
-    let mut findings = Vec::new();
-    let summary = storage::verify(OsFs, dir, |finding| findings.push(finding)).map_err(refused)?;
+    let (mut findings, mut tables) = (Vec::new(), Vec::new());
+    let summary = storage::verify_with_tables(
+        OsFs,
+        dir,
+        |finding| findings.push(describe(finding)),
+        |table| {
+            tables.push((table.path, if table.in_force { "table in force" } else { "superfluous table" }))
+        },
+    )
+    .map_err(refused)?;
+    findings.append(&mut tables);
     style.print(|| sound_words(&findings, &summary), || sound_json(&findings, &summary))?;
     Ok(Exit::Done)
 }
@@ -77,7 +86,10 @@ fn details(damage: &Damage) -> Map<String, Value> {
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-fn describe(finding: &Finding) -> (&Path, &'static str) {
+/// An intact file, and what it is.
+type Described = (PathBuf, &'static str);
+
+fn describe(finding: Finding) -> Described {
     match finding {
         Finding::Segment { path, part: Part::Sealed } => (path, "sealed segment"),
         Finding::Segment { path, part: Part::Tail } => (path, "segment in use"),
@@ -88,14 +100,9 @@ fn describe(finding: &Finding) -> (&Path, &'static str) {
     }
 }
 
-fn sound_words(findings: &[Finding], summary: &Summary) -> String {
-    let mut lines: Vec<String> = findings
-        .iter()
-        .map(|finding| {
-            let (path, what) = describe(finding);
-            format!("{}: {what}, sound", path.display())
-        })
-        .collect();
+fn sound_words(findings: &[Described], summary: &Summary) -> String {
+    let mut lines: Vec<String> =
+        findings.iter().map(|(path, what)| format!("{}: {what}, sound", path.display())).collect();
     let snapshot = summary.snapshot.map_or("none".into(), |snapshot| snapshot.position.to_string());
     lines.push(format!(
         "sound: node {}, {} frames, last entry {}, term {}, snapshot {snapshot}, {} bytes never acknowledged",
@@ -104,14 +111,9 @@ fn sound_words(findings: &[Finding], summary: &Summary) -> String {
     lines.join("\n")
 }
 
-fn sound_json(findings: &[Finding], summary: &Summary) -> Value {
-    let files: Vec<Value> = findings
-        .iter()
-        .map(|finding| {
-            let (path, what) = describe(finding);
-            json!({ "path": path, "what": what })
-        })
-        .collect();
+fn sound_json(findings: &[Described], summary: &Summary) -> Value {
+    let files: Vec<Value> =
+        findings.iter().map(|(path, what)| json!({ "path": path, "what": what })).collect();
     json!({
         "sound": true,
         "node": summary.identity.node.0,

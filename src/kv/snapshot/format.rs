@@ -23,6 +23,7 @@
 //! digests and transfers always have the first form, wherever the pairs are.
 
 use bytes::BufMut;
+use raftmap_storage::table::are_needed_by;
 use raftmap_storage::types::{Index, Position};
 use smallvec::SmallVec;
 
@@ -38,6 +39,10 @@ pub(in crate::kv) const FIRST_VERSION: u8 = 1;
 pub(in crate::kv) const VERSION: u8 = 2;
 /// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
 pub(in crate::kv) const WITH_TABLES: u8 = 128;
+const _: () = assert!(
+    are_needed_by(&[WITH_TABLES + FIRST_VERSION]) && are_needed_by(&[WITH_TABLES + VERSION]),
+    "storage verifies the tables of these versions"
+);
 /// Bytes before a record's body.
 pub(in crate::kv) const RECORD_HEADER: usize = 5;
 const HEAD_BODY: usize = 64;

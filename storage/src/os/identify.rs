@@ -9,6 +9,7 @@ use super::base::{Base, parent};
 use super::{OsFile, OsTemp, anchored, owner};
 use crate::fs::LOCK;
 use crate::kind::Kind;
+use crate::table::TableName;
 use crate::{aside, node_file, segment, snapshot};
 
 /// The name of standard input.
@@ -49,7 +50,8 @@ fn file(path: &Path) -> io::Result<Kind> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     Ok(match Kind::of_file(&Base::CURRENT.open(path, false)?)? {
         Kind::Backup if snapshot::parse_file_name(name).is_some() && has_log(parent(path)) => Kind::Snapshot,
-        Kind::Backup => Kind::Backup,
+        kind @ (Kind::Backup | Kind::Table) => kind,
+        _ if TableName::parse(name).is_some() && has_log(parent(path)) => Kind::Table,
         _ if (name == LOCK || crate::names::is_of_node(name)) && has_log(parent(path)) => {
             Kind::PartOfDirectory
         }

@@ -47,6 +47,11 @@ pub const BLOCK_BYTES: usize = 4_096;
 /// What [`Table::record_bytes`] counts for a record besides its key and its value.
 pub const RECORD_OVERHEAD: u64 = 12;
 
+/// Whether a snapshot whose content begins with `start` leaves its pairs to tables. Only the map knows the rest of the content.
+pub const fn are_needed_by(start: &[u8]) -> bool {
+    matches!(start, [129..=130, ..])
+}
+
 /// The two sorted parts of a table. No key is in both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
