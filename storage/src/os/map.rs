@@ -18,6 +18,10 @@ use memmap2::{Advice, Mmap};
 
 use crate::fs::Mapped;
 
+/// The pages of a map count as resident memory once they were read, so a longer file is not mapped.
+#[cfg(target_os = "linux")]
+const MAPPED_BYTES_MAX: u64 = 32 << 20;
+
 #[cfg(not(target_os = "linux"))]
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     Ok(Arc::new(Positioned::new(file)?))
@@ -27,7 +31,8 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
 #[cfg(target_os = "linux")]
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     // Under a limit on address space, a map would take what the quota has promised to keys.
-    if rustix::process::getrlimit(rustix::process::Resource::As).current.is_some() {
+    let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
+    if is_limited || file.metadata()?.len() > MAPPED_BYTES_MAX {
         return Ok(Arc::new(Positioned::new(file)?));
     }
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
