@@ -357,6 +357,11 @@ impl Raft {
         self.core.configurations.newest().1
     }
 
+    /// The highest cluster version that this node may support.
+    pub fn max_protocol(&self) -> Version {
+        self.core.config.max_protocol
+    }
+
     /// The newest configuration that cannot be rolled back.
     pub fn settled_configuration(&self) -> &Arc<Configuration> {
         self.core.configurations.settled(self.core.committed)

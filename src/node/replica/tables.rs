@@ -145,9 +145,12 @@ impl Replica {
         self.raft.configuration().named().count() == 1
     }
 
-    /// Whether the map has tables, or may move to them. In a cluster that waits until no member needs a way back to 0.3.0.
+    /// Whether the map has tables, or may move to them. That waits until no member needs a way back to 0.3.0.
     pub(super) fn may_have_tables(&self) -> bool {
-        let is_allowed = || self.is_alone() || self.raft.settled_configuration().cluster_version.has_tables();
+        let is_allowed = || {
+            self.is_alone() && self.raft.max_protocol().has_tables()
+                || self.raft.settled_configuration().cluster_version.has_tables()
+        };
         self.map.has_tables()
             || self.config.max_raft_state.is_some() && self.tables.sizes.map_bytes < u64::MAX && is_allowed()
     }

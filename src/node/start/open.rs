@@ -271,7 +271,9 @@ fn open_unless_given_way<F: Fs>(
         TableDir::new(fs.clone(), &config.dir, wal.disk_id(), BlockCache::new(sizes.tables.cache_bytes));
     let tables = Arc::new(tables.guarded(wal.guard()).with_block_bytes(sizes.tables.block_bytes));
     let Loaded { configuration: first_configuration, mut map, has_built_table } = match &recovered.snapshot {
-        Some(recorded) => snapshot::load((fs, &tables), config, (recorded, cluster), sizes.tables.map_bytes)?,
+        Some(recorded) => {
+            snapshot::load((fs, &tables), options, (recorded, cluster), sizes.tables.map_bytes)?
+        }
         None => {
             if !recovered.fresh {
                 tables

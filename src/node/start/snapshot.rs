@@ -8,12 +8,11 @@ use raftmap_storage::snapshot::Reader;
 use raftmap_storage::table::TableDir;
 use raftmap_storage::types::{ClusterId, SnapshotId};
 
-use crate::config::NodeConfig;
 use crate::kv::StateMachine;
-use crate::node::StartError;
 use crate::node::snapshot::jobs::{self, LoadError};
 use crate::node::snapshot::tables::{self, Spilling};
 use crate::node::stop::chain;
+use crate::node::{NodeOptions, StartError};
 use crate::raft::membership::configuration::Configuration;
 
 /// A snapshot's content.
@@ -28,7 +27,7 @@ pub(super) struct Loaded {
 /// than `map_bytes` of pairs, as a node with more memory or an earlier release has left it, goes into a table.
 pub(super) fn load<F: Fs>(
     (fs, dir): (&F, &TableDir<F>),
-    config: &NodeConfig,
+    NodeOptions { config, max_protocol, .. }: &NodeOptions,
     (snapshot, cluster): (&SnapshotId, ClusterId),
     map_bytes: u64,
 ) -> Result<Loaded, StartError> {
@@ -40,7 +39,8 @@ pub(super) fn load<F: Fs>(
             return Ok(Loaded { configuration, map, has_built_table: false });
         }
         dir.recover(0)?;
-        let is_allowed = configuration.named().count() == 1 || configuration.cluster_version.has_tables();
+        let is_allowed = configuration.named().count() == 1 && max_protocol.has_tables()
+            || configuration.cluster_version.has_tables();
         let has_room = || dir.room().is_none_or(|room| room > snapshot.length + snapshot.length / 8);
         if snapshot.length <= map_bytes || !is_allowed || config.max_raft_state.is_none() || !has_room() {
             return Ok(Loaded { configuration, map: jobs::map_of(&reader)?, has_built_table: false });
