@@ -19,7 +19,8 @@ use raftmap_net::ClientEndpoint;
 use raftmap_storage::Kind;
 use raftmap_storage::fs::{Claim, Fs, LOCK};
 use raftmap_storage::os::{OsFs, anchored};
-use raftmap_storage::snapshot::{Header, SnapshotError, Writer, file_name, parse_file_name};
+use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name, parse_file_name};
+use raftmap_storage::table::Record;
 use raftmap_storage::types::Index;
 
 use crate::admin::Conversation;
@@ -27,7 +28,7 @@ use crate::clerk::connection::direct::OwnNode;
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
-use crate::kv::{Page, Restore, RestoreError, Scan, StateMachine};
+use crate::kv::{Outline, Page, Restore, RestoreError, Scan, StateMachine};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::source::{self, SourceError, Unread};
 use crate::wire::client::{Answer, Ask};
@@ -66,8 +67,12 @@ pub enum BackupError {
     /// The file is missing, has a later format, or cannot be read or written.
     #[error(transparent)]
     Disk(SnapshotError),
-    /// The file is intact but holds no valid map: another version wrote it, or the map was corrupt before the backup.
-    #[error("{} holds no map that this version can read", path.display())]
+    /// The file is intact but holds no valid map: another version wrote it, the map was corrupt before the backup, or it is the
+    /// snapshot file of a directory with tables.
+    #[error(
+        "{} holds no {}",
+        path.display(), if *source == RestoreError::NeedsTables { "whole map" } else { "map that this version can read" }
+    )]
     Content {
         /// The file.
         path: PathBuf,
@@ -165,7 +170,7 @@ pub async fn create_with_id(
 impl Clerk {
     /// Writes a backup of the whole map to `file`, while reads and writes go on. It contains every write that was acknowledged
     /// before the call, also outside the prefix of [`within`](Self::within). An existing file is replaced only once the new one
-    /// is complete, verified and synced; verifying loads a second copy of the map into memory.
+    /// is complete, verified and synced.
     ///
     /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads from a
     /// member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each part of the map.
@@ -449,7 +454,7 @@ async fn retrying(member: &mut Source, ask: Ask, timeout: Duration) -> Result<An
             Err(Error::Busy(_)) if !end.left().is_zero() => tokio::time::sleep(PAUSE).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
-                    "four backups are running already, or the node is still catching up: try again",
+                    "other backups are running already, or the node is still catching up: try again",
                 ));
             }
             answer => return answer,
@@ -546,15 +551,84 @@ fn clear(folder: &Path) {
 }
 
 /// Verifies a whole backup, and returns its summary. It may be gzipped or a pipe, and then passes through an unnamed file in the
-/// directory for temporary files.
+/// directory for temporary files. Its pairs need not fit in memory.
 ///
 /// # Errors
 /// See [`BackupError`].
 pub fn check(file: &Path) -> Result<Backup, BackupError> {
-    Contents::open(file).map(|contents| contents.backup)
+    Checked::open(file).map(|checked| checked.backup())
 }
 
-/// A backup's pairs, loaded into memory.
+/// A backup that was verified. Its pairs stay in the file.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Checked {
+    path: PathBuf,
+    reader: Reader,
+    outline: Outline,
+}
+
+impl Checked {
+    /// Reads and checks a backup, as [`check`] does.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn open(file: &Path) -> Result<Self, BackupError> {
+        let (reader, mut restore) = (source::open_backup(file)?, Restore::for_tables());
+        for chunk in reader.content() {
+            restore.feed(&chunk?).map_err(invalid(file))?;
+        }
+        let outline = restore.finish_without_pairs().map_err(invalid(file))?;
+        let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
+        // The TTLs come after the pairs, so matching them takes a second pass.
+        if checked.outline.ttls() > 0 {
+            checked
+                .for_each(|_, ttl| {
+                    with_ttl += u64::from(ttl.is_some());
+                    Ok::<_, std::convert::Infallible>(())
+                })?
+                .unwrap_or_else(|never| match never {});
+        }
+        checked.outline.check_ttls(with_ttl).map_err(invalid(file)).map(|()| checked)
+    }
+
+    /// The backup's summary.
+    pub fn backup(&self) -> Backup {
+        summary(&self.reader, self.outline.pairs())
+    }
+
+    /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.
+    ///
+    /// # Errors
+    /// The file can no longer be read. The inner error is that of `visit`.
+    pub fn for_each<E>(
+        &self,
+        mut visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, BackupError> {
+        let (mut restore, mut visited) = (Restore::for_tables(), Ok(()));
+        let mut chunks = self.reader.content();
+        while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
+            let pass = |pair: Record<'_>| {
+                if visited.is_ok() {
+                    visited = visit(pair, self.outline.ttl(pair.key));
+                }
+            };
+            restore.feed_passing(&chunk?, pass).map_err(invalid(&self.path))?;
+        }
+        Ok(visited)
+    }
+}
+
+fn invalid(file: &Path) -> impl Fn(RestoreError) -> BackupError {
+    |source| BackupError::Content { path: file.to_path_buf(), source }
+}
+
+fn summary(reader: &Reader, pairs: u64) -> Backup {
+    let (id, cluster_id) = (reader.id(), id_in(reader.roster()));
+    Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
+}
+
+/// A backup's pairs, loaded into memory. [`restore::look`](crate::restore::look) also reads a backup that does not fit.
 #[derive(Debug)]
 pub struct Contents {
     backup: Backup,
@@ -568,15 +642,12 @@ impl Contents {
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
         let reader = source::open_backup(file)?;
-        let broken = |source| BackupError::Content { path: file.to_path_buf(), source };
         let mut restore = Restore::new();
         for chunk in reader.content() {
-            restore.feed(&chunk?).map_err(broken)?;
+            restore.feed(&chunk?).map_err(invalid(file))?;
         }
-        let map = restore.finish().map_err(broken)?;
-        let (index, pairs) = (reader.id().position.index.0, map.len() as u64);
-        let (bytes, cluster_id) = (reader.id().length, id_in(reader.roster()));
-        Ok(Self { backup: Backup { index, pairs, bytes, cluster_id }, map })
+        let map = restore.finish().map_err(invalid(file))?;
+        Ok(Self { backup: summary(&reader, map.len() as u64), map })
     }
 
     /// The backup's summary.
@@ -586,7 +657,7 @@ impl Contents {
 
     /// A page of pairs, as [`Clerk::scan`] returns it.
     pub fn scan(&self, scan: &Scan) -> Page {
-        // Only a table can fail, and a backup is loaded into memory.
+        // Only a read of a table can fail, and `Restore::new` builds no map with tables.
         self.map.scan(scan).unwrap_or_default()
     }
 

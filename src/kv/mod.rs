@@ -49,6 +49,7 @@ pub use self::query::read_snapshot::{
 pub use self::query::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
 pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey, WithTtl};
 pub use self::query::watch::{Changed, Through, WatchRequest, WatchResponse};
+pub(crate) use self::snapshot::read::Outline;
 pub use self::snapshot::read::{Restore, RestoreError};
 pub use self::snapshot::write::{Chunks, Image};
 pub(crate) use self::span::SpanBuilder;

@@ -19,10 +19,11 @@ use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
 
 use super::evidence::{Claim, Evidence};
+use super::snapshot::{Snapshot, unread};
 use super::source::{Opened, rank};
 use super::{RestoreError, Source};
+use crate::kv::StateMachine;
 use crate::node::membership::id_entry::has_writes;
-use crate::node::snapshot::jobs;
 use crate::raft::membership::configuration::ClusterUuid;
 
 /// The verdict on the sources. All lists are in the order of the sources.
@@ -157,20 +158,24 @@ impl<'a> Lineage<'a> {
     /// A snapshot has no entries to compare. Another source that reaches its position must compute the same map there.
     fn check_maps<F: Fs>(&mut self, opened: &mut [Opened<F>]) -> Result<(), RestoreError> {
         for one in self.all() {
-            let Some(snapshot) = opened[one].snapshot.clone() else { continue };
-            let (position, mut digest) = (snapshot.id().position, None);
+            let Some(position) = opened[one].snapshot.as_ref().map(Snapshot::position) else { continue };
+            let mut digest = None;
             for other in self.all().filter(|other| *other != one) {
                 // Loading a map is slow, and a later entry in common settles the question.
                 let mut common = common_entries(&self.sources[one], &self.sources[other]);
                 if common.any(|entry| entry.is_unique && entry.index >= position.index) {
                     continue;
                 }
-                let summary = |map: crate::kv::StateMachine| Some((has_writes(&map), map.digest().ok()?));
-                let Some((is_written, theirs)) = opened[other].map_at(position).and_then(summary) else {
-                    continue;
+                let mut summary_of = |source: usize| -> Result<_, RestoreError> {
+                    let summary = |map: StateMachine| Ok((has_writes(&map), map.digest().map_err(unread)?));
+                    opened[source].map_at(position)?.map(summary).transpose()
                 };
-                match digest.get_or_insert_with(|| jobs::map_of(&snapshot).ok()?.digest().ok()) {
-                    Some(ours) if *ours != theirs => return Err(self.diverged(one, other, position.index)),
+                let Some((is_written, theirs)) = summary_of(other)? else { continue };
+                if digest.is_none() {
+                    digest = Some(summary_of(one)?.map(|(_, digest)| digest));
+                }
+                match digest.flatten() {
+                    Some(ours) if ours != theirs => return Err(self.diverged(one, other, position.index)),
                     Some(_) if is_written => self.link(one, other),
                     Some(_) | None => {}
                 }

@@ -39,16 +39,21 @@
 // | file            | its job                                                     |
 // |-----------------|-------------------------------------------------------------|
 // | `source`        | one backup or data directory, opened for reading            |
+// | `snapshot`      | a source's snapshot and its map, in memory or in tables     |
+// | `unnamed`       | the temporary file for a map that does not fit in memory    |
 // | `evidence`      | what one source shows of the cluster that it belongs to     |
 // | `lineage`       | whether the sources hold one history, and which may be used |
 // | `lineage_tests` | sources of several clusters, sound and damaged              |
-// | `left`          | the newest snapshot and the log after it, put together      |
+// | `table_tests`   | sources that are larger than memory                         |
+// | `recovered`     | the newest snapshot and the log after it, put together      |
 // | `target`        | whether the new data directory may be created               |
 mod evidence;
 mod lineage;
 mod recovered;
+mod snapshot;
 mod source;
 mod target;
+mod unnamed;
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -64,7 +69,7 @@ use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
 use self::recovered::Left;
 use crate::config::NodeConfig;
-use crate::kv::{Page, Scan};
+use crate::kv::{self, Page, Scan};
 use crate::node::io::state_files::StateFiles;
 use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
 use crate::node::membership::lineage::Lineage;
@@ -160,7 +165,7 @@ pub enum RestoreError {
         /// The second source.
         other: PathBuf,
     },
-    /// Every snapshot is damaged, and no log goes back to its first entry.
+    /// Every snapshot or one of its tables is damaged, and no log goes back to its first entry.
     #[error(
         "no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
     )]
@@ -220,6 +225,13 @@ pub enum RestoreError {
     /// A source is neither a backup nor a data directory, or cannot be opened, received or decompressed.
     #[error(transparent)]
     Source(SourceError),
+    /// A source is the snapshot file of a map that is larger than memory, without its directory.
+    #[error("cannot restore from {}: {}", path.display(), kv::RestoreError::NeedsTables)]
+    #[non_exhaustive]
+    NeedsTables {
+        /// The file.
+        path: PathBuf,
+    },
 }
 
 impl From<Unread> for RestoreError {
@@ -235,6 +247,9 @@ impl From<Unread> for RestoreError {
 /// source is taken from another. A backup may be gzipped or a pipe, and must then be whole. A source that is named twice counts
 /// once. Changes nothing.
 ///
+/// All tables of a data directory are read and verified. A backup that does not fit in memory is copied to an unnamed file in the
+/// directory for temporary files.
+///
 /// # Errors
 /// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
 pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
@@ -244,7 +259,7 @@ pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
 /// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(recovered::gather(&fs, sources)?, fs))
+    Ok(Found(recovered::gather(&fs, sources, snapshot::fits_in_memory)?, fs))
 }
 
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
@@ -277,8 +292,11 @@ impl<F: Fs> Found<F> {
     }
 
     /// A page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) returns it.
-    pub fn scan(&self, scan: &Scan) -> Page {
-        self.0.map.scan(scan).unwrap_or_default()
+    ///
+    /// # Errors
+    /// [`RestoreError::Snapshot`]: a table of a map that is larger than memory can no longer be read.
+    pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
+        self.0.map.scan(scan).map_err(snapshot::unread)
     }
 
     /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.
@@ -446,5 +464,7 @@ fn next_era(
 
 #[cfg(test)]
 mod lineage_tests;
+#[cfg(test)]
+mod table_tests;
 #[cfg(test)]
 mod tests;

@@ -8,16 +8,16 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 
 use raftmap_storage::fs::Fs;
-use raftmap_storage::snapshot::{Reader, SnapshotError};
 use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Piece, Salvaged};
 
 use super::evidence::Evidence;
 use super::lineage::Lineage;
+use super::snapshot::{Fits, Snapshot};
 use super::source::{self, Opened, later, rank};
 use super::{RestoreError, Source, resolved};
 use crate::kv::StateMachine;
-use crate::node::snapshot::jobs::{self, LoadError};
+use crate::node::snapshot::jobs;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
@@ -38,10 +38,10 @@ pub(super) struct Left<F: Fs> {
 }
 
 /// Reads the sources and merges their content.
-pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf]) -> Result<Left<F>, RestoreError> {
+pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf], fits: Fits) -> Result<Left<F>, RestoreError> {
     let mut named = BTreeSet::new();
     let paths = paths.iter().filter(|path| named.insert(resolved(path)));
-    let mut opened = paths.map(|path| Opened::new(fs, path)).collect::<Result<Vec<_>, _>>()?;
+    let mut opened = paths.map(|path| Opened::new(fs, path, fits)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
@@ -87,15 +87,12 @@ type Beginning = (ClusterId, Configuration, StateMachine);
 
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
 fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Result<Option<Beginning>, RestoreError> {
-    let mut snapshots: Vec<&Reader> = opened.iter().filter_map(|source| source.snapshot.as_ref()).collect();
-    snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.id().position)));
+    let mut snapshots: Vec<&mut Snapshot> =
+        opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
+    snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.position())));
     for snapshot in snapshots {
-        match (jobs::map_of(snapshot), jobs::configuration_of(snapshot)) {
-            (Ok(map), Ok(configuration)) => return Ok(Some((snapshot.header().cluster, configuration, map))),
-            (Err(LoadError::File(error @ SnapshotError::Io { .. })), _) => {
-                return Err(RestoreError::Snapshot(error));
-            }
-            (Err(_), _) | (_, Err(_)) => {}
+        if let (Some(map), Ok(configuration)) = (snapshot.map()?, jobs::configuration_of(&snapshot.reader)) {
+            return Ok(Some((snapshot.reader.header().cluster, configuration, map)));
         }
     }
     let bootstrap = opened.iter_mut().find_map(|source| source.bootstrap());

@@ -9,6 +9,7 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
+use super::snapshot::{Fits, Snapshot, unread};
 use crate::kv::{self, Limits, Proposal, Span, StateMachine};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
@@ -19,7 +20,7 @@ use crate::source::{self, Identified};
 pub(super) struct Opened<F: Fs> {
     pub(super) path: PathBuf,
     /// The backup itself, or the newest intact snapshot in a data directory.
-    pub(super) snapshot: Option<Reader>,
+    pub(super) snapshot: Option<Snapshot>,
     /// The readable headers of all its snapshot files, intact or not, newest first.
     pub(super) headers: Vec<SnapshotHeader>,
     pub(super) log: Option<Salvaged<F>>,
@@ -36,22 +37,22 @@ pub(super) struct SnapshotHeader {
 }
 
 impl<F: Fs> Opened<F> {
-    pub(super) fn new(fs: &F, path: &Path) -> Result<Self, RestoreError> {
-        let opened = match source::identify(fs, path)? {
-            Identified::InPlace(_) => Self::in_place(fs, path)?,
-            Identified::Received(backup) => Self::received(path, *backup),
-        };
-        opened.snapshot.as_ref().map_or(Ok(()), |snapshot| refuse_later(snapshot, path))?;
-        Ok(opened)
+    pub(super) fn new(fs: &F, path: &Path, fits: Fits) -> Result<Self, RestoreError> {
+        match source::identify(fs, path)? {
+            Identified::InPlace(_) => Self::in_place(fs, path, fits),
+            Identified::Received(backup) => Self::received(path, *backup, fits),
+        }
     }
 
-    fn received(path: &Path, backup: Reader) -> Self {
+    fn received(path: &Path, backup: Reader, fits: Fits) -> Result<Self, RestoreError> {
         let headers =
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
-        Self { path: path.into(), snapshot: Some(backup), headers, log: None, damage: None, outdated: None }
+        refuse_later(&backup, path)?;
+        let snapshot = Some(Snapshot::alone(backup, path, fits)?);
+        Ok(Self { path: path.into(), snapshot, headers, log: None, damage: None, outdated: None })
     }
 
-    fn in_place(fs: &F, path: &Path) -> Result<Self, RestoreError> {
+    fn in_place(fs: &F, path: &Path, fits: Fits) -> Result<Self, RestoreError> {
         let unread = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
             .list(path)
@@ -61,16 +62,31 @@ impl<F: Fs> Opened<F> {
             log.as_ref().map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots).map_err(unread)?;
         let mut damage = log.as_ref().and_then(Salvaged::damage).map(ToString::to_string);
         let mut snapshot = None;
+        let open = |file| {
+            let reader = Reader::open_file(fs, file).map_err(RestoreError::Snapshot)?;
+            refuse_later(&reader, path)?;
+            match &log {
+                Some(log) => Snapshot::in_directory(reader, (fs, path, log.disk()), fits),
+                None => Snapshot::alone(reader, path, fits),
+            }
+        };
         for file in &files {
-            match Reader::open_file(fs, file) {
-                Ok(reader) => {
-                    snapshot = Some(reader);
+            match open(file) {
+                Ok(opened) => {
+                    snapshot = Some(opened);
                     break;
                 }
-                Err(error @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })) => {
+                Err(RestoreError::Snapshot(
+                    error @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
+                )) => {
                     damage.get_or_insert_with(|| chain(&error));
                 }
-                Err(source) => return Err(RestoreError::Snapshot(source)),
+                Err(RestoreError::Snapshot(SnapshotError::Missing { path: table })) if table != *file => {
+                    damage.get_or_insert_with(|| {
+                        format!("the tables for the log indexes of {} are missing", table.display())
+                    });
+                }
+                Err(error) => return Err(error),
             }
         }
         let headers = files.into_iter().filter_map(|file| SnapshotHeader::read(fs, file)).collect();
@@ -111,24 +127,28 @@ impl<F: Fs> Opened<F> {
     }
 
     /// The map after the entry at `position`, if this source alone is enough to compute it.
-    pub(super) fn map_at(&mut self, position: Position) -> Option<StateMachine> {
-        let snapshot = self.snapshot.as_ref().filter(|it| it.id().position.index <= position.index);
-        if let Some(snapshot) = snapshot.filter(|it| it.id().position == position) {
-            return jobs::map_of(snapshot).ok();
-        }
-        let (_, piece) =
-            self.log.as_ref()?.place(position.index).filter(|(term, _)| *term == position.term)?;
-        let mut map = match snapshot {
-            Some(snapshot) => jobs::map_of(snapshot).ok()?,
-            None => self.bootstrap()?.1,
+    pub(super) fn map_at(&mut self, position: Position) -> Result<Option<StateMachine>, RestoreError> {
+        let snapshot = self.snapshot.as_mut().filter(|it| it.position().index <= position.index);
+        let place = self.log.as_ref().and_then(|log| log.place(position.index));
+        let piece = place.filter(|(term, _)| *term == position.term).map(|(_, piece)| piece);
+        let map = match snapshot {
+            Some(snapshot) if snapshot.position() == position => return snapshot.map(),
+            _ if piece.is_none() => None,
+            Some(snapshot) => snapshot.map()?,
+            None => self.bootstrap().map(|(_, map)| map),
         };
-        let log = self.log.as_mut()?;
+        let Some((mut map, log)) = map.zip(self.log.as_mut()) else { return Ok(None) };
         while map.applied().index < position.index {
             let index = map.applied().index.next();
-            log.place(index).filter(|(term, found)| *found == piece && *term >= map.applied().term)?;
-            apply(&mut map, &log.entry(index)?).ok()?;
+            let place =
+                log.place(index).filter(|(term, found)| Some(*found) == piece && *term >= map.applied().term);
+            match place.and_then(|_| log.entry(index)).map(|entry| apply(&mut map, &entry)) {
+                Some(Ok(_)) => {}
+                None | Some(Err(RestoreError::Entry { .. })) => return Ok(None),
+                Some(Err(error)) => return Err(error),
+            }
         }
-        (map.applied() == position).then_some(map)
+        Ok((map.applied() == position).then_some(map))
     }
 }
 
@@ -177,14 +197,13 @@ pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Conf
         Kind::Command => {
             let body = entry.payload.get(1..).unwrap_or_default();
             let proposal = Proposal::decode(body, map.limits());
-            map.apply(position, proposal.map_err(|error| unknown(error.to_string()))?)
-                .map_err(|error| RestoreError::Snapshot(error.into()))?;
+            map.apply(position, proposal.map_err(|error| unknown(error.to_string()))?).map_err(unread)?;
         }
         Kind::Span => {
             let (count, body) = entry::span_body(&entry.payload);
             let span = Span::decode(count, body).map_err(|error| unknown(error.to_string()))?;
             for (position, proposal) in entry::positions(entry).zip(span.proposals()) {
-                map.apply(position, proposal).map_err(|error| RestoreError::Snapshot(error.into()))?;
+                map.apply(position, proposal).map_err(unread)?;
             }
         }
     }

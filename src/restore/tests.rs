@@ -14,11 +14,11 @@ use crate::kv::{
 };
 use crate::raft::entry::{self, Bootstrap};
 
-const CLUSTER: ClusterId = ClusterId([7; 16]);
-const LAST: u64 = 150;
+pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
+pub(super) const LAST: u64 = 150;
 
 /// What the cluster agreed on: terms rise with the index, and are even.
-fn agreed(index: u64) -> Entry {
+pub(super) fn agreed(index: u64) -> Entry {
     let term = 2 + index / 10 * 2;
     let payload = match index {
         1 => {
@@ -46,7 +46,7 @@ fn command(request: Request) -> bytes::Bytes {
 }
 
 /// The map after each entry.
-fn maps() -> BTreeMap<u64, StateMachine> {
+pub(super) fn maps() -> BTreeMap<u64, StateMachine> {
     let mut map = StateMachine::new(Limits::default());
     let after = |index| {
         let entry = agreed(index);
@@ -62,7 +62,7 @@ fn maps() -> BTreeMap<u64, StateMachine> {
 }
 
 /// Brings a member's log up to `last`. Now and then it has entries that a later leader replaces.
-fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
+pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
     let (mut at, mut number, mut term) = (0, 0, Term(0));
     let mut push = |wal: &mut Wal<OsFs>, truncate, entries: Vec<Entry>| {
         number += 1;
@@ -315,6 +315,6 @@ fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
     assert_eq!(second.0.map.scan(&all()).unwrap(), maps[&LAST].scan(&all()).unwrap());
 }
 
-fn all() -> crate::kv::Scan {
+pub(super) fn all() -> crate::kv::Scan {
     crate::kv::Scan { keys: crate::kv::Keys::Prefix(bytes::Bytes::new()), after: None, limit: 1_000 }
 }

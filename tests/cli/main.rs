@@ -17,5 +17,6 @@ mod cluster_id;
 mod crash;
 mod examples;
 mod init;
+mod large;
 mod mapreduce;
 mod sources;

@@ -7,5 +7,6 @@
     reason = "a test that cannot go on has failed"
 )]
 
+mod backup;
 mod counted;
 mod map;

@@ -1,9 +1,8 @@
 //! `raftmap export`: every pair as a JSON line, of a running cluster, a backup or a stopped node.
 
 use std::path::PathBuf;
-use std::time::Duration;
 
-use raftmap::backup::Contents;
+use raftmap::backup::Checked;
 use raftmap::lines::pairs;
 use raftmap::restore::{self, Found};
 use raftmap::storage::fs::Fs;
@@ -51,7 +50,7 @@ pub(crate) struct Args {
 
 enum Source {
     Cluster(Clerk),
-    Backup(Contents),
+    Backup(Box<Checked>),
     Directory(Box<Found>),
 }
 
@@ -59,7 +58,7 @@ impl Source {
     /// Reads a backup or a data directory. An export claims to be complete, so a damaged directory gives none.
     fn read(path: PathBuf) -> Result<Self, Failure> {
         if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
-            return Contents::open(&path).map(Self::Backup).map_err(backup::refused);
+            return Checked::open(&path).map(|checked| Self::Backup(checked.into())).map_err(backup::refused);
         }
         let found = restore::look(&[path]).map_err(super::restore::refused)?;
         match found.sources().iter().find_map(|source| source.damage.as_ref()) {
@@ -75,28 +74,51 @@ impl Source {
         match self {
             // Any key will do, even an absent one: only the index matters.
             Self::Cluster(clerk) => Ok(clerk.read_index().await?),
-            Self::Backup(contents) => Ok(contents.backup().index),
+            Self::Backup(checked) => Ok(checked.backup().index),
             Self::Directory(found) => Ok(found.index()),
         }
     }
 
-    /// A page, and its pairs as lines.
-    async fn scan(&self, scan: &Scan) -> raftmap::Result<(Page, Vec<Value>)> {
+    /// Passes the line of each pair with this prefix to `print`, with the bytes of its key and its value.
+    async fn export(
+        &self,
+        prefix: &[u8],
+        mut print: impl FnMut(Value, usize) -> Result<(), Failure>,
+    ) -> Result<(), Failure> {
+        let mut print_pair = |key: &[u8], value: &[u8], version, ttl| {
+            print(pairs::pair(key, value, version, ttl), key.len() + value.len())
+        };
+        let mut rest = Some(Scan::prefix(prefix));
         match self {
             Self::Cluster(clerk) => {
-                let page = clerk.scan(scan.clone()).await?;
-                lines_of(clerk, &page).await.map(|lines| (page, lines))
+                while let Some(scan) = rest {
+                    let failed = |error| cut_short(error, scan.after.as_deref());
+                    let page = clerk.scan(scan.clone()).await.map_err(failed)?;
+                    let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
+                    for line in lines_of(clerk, &page).await.map_err(failed)? {
+                        print(line, std::mem::take(&mut bytes))?;
+                    }
+                    rest = scan.next(&page);
+                }
             }
-            Self::Backup(contents) => Ok(with_lines(contents.scan(scan), |key| contents.ttl(key))),
-            Self::Directory(found) => Ok(with_lines(found.scan(scan), |key| found.ttl(key))),
+            Self::Backup(checked) => checked
+                .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
+                    true => print_pair(pair.key, pair.value, pair.version, ttl),
+                    false => Ok(()),
+                })
+                .map_err(backup::refused)??,
+            Self::Directory(found) => {
+                while let Some(scan) = rest {
+                    let page = found.scan(&scan).map_err(super::restore::refused)?;
+                    for Pair { key, value, version } in &page.pairs {
+                        print_pair(key, value, *version, found.ttl(key))?;
+                    }
+                    rest = scan.next(&page);
+                }
+            }
         }
+        Ok(())
     }
-}
-
-fn with_lines(page: Page, ttl: impl Fn(&[u8]) -> Option<Duration>) -> (Page, Vec<Value>) {
-    let line = |pair: &Pair| pairs::pair(&pair.key, &pair.value, pair.version, ttl(&pair.key));
-    let lines = page.pairs.iter().map(line).collect();
-    (page, lines)
 }
 
 /// The JSON lines of a page, with TTLs, which takes a second read. Keys that were deleted or expired since are omitted.
@@ -126,26 +148,18 @@ pub(crate) async fn run(args: Args) -> Outcome {
         None => Source::Cluster(args.cluster.connect()?),
     };
     let mut list = List::new(ListStyle::JsonLines, "pairs");
-    let mut scan = Scan::prefix(args.prefix.unwrap_or_default().as_encoded_bytes());
     let index = source.index().await?;
     let mut progress = Progress::new(Live::unless_printing());
     let (mut count, mut bytes) = (0, 0);
-    loop {
-        let (page, lines) = match source.scan(&scan).await {
-            Ok(page) => page,
-            Err(error) => {
-                list.break_off();
-                return Err(cut_short(error, scan.after.as_deref()));
-            }
-        };
-        count += lines.len() as u64;
-        bytes += page.pairs.iter().map(|pair| (pair.key.len() + pair.value.len()) as u64).sum::<u64>();
-        lines.into_iter().try_for_each(|line| list.push(String::new, || line))?;
+    let print = |line, length: usize| {
+        (count, bytes) = (count + 1, bytes + length as u64);
+        list.push(String::new, || line)?;
         progress.tell(|| format!("{count} pairs, {}", size::show(bytes)));
-        match scan.next(&page) {
-            Some(next) => scan = next,
-            None => break,
-        }
+        Ok(())
+    };
+    if let Err(failure) = source.export(args.prefix.unwrap_or_default().as_encoded_bytes(), print).await {
+        list.break_off();
+        return Err(failure);
     }
     list.push(String::new, || pairs::end(count, index))?;
     list.end(&[])?;

@@ -1,5 +1,7 @@
 //! Rebuilds a state machine from a snapshot's content, fed in chunks of any size. Every record is validated as untrusted input.
 
+use std::time::Duration;
+
 use raftmap_storage::table::{Part, Record, Table};
 use raftmap_storage::types::Position;
 use thiserror::Error;
@@ -84,6 +86,39 @@ pub struct Restore {
     failed: Option<RestoreError>,
 }
 
+/// A content that was validated, without its pairs.
+#[derive(Debug)]
+pub(crate) struct Outline {
+    map: StateMachine,
+    /// The content's length.
+    end: u64,
+}
+
+impl Outline {
+    pub(crate) fn pairs(&self) -> u64 {
+        self.map.len() as u64
+    }
+
+    pub(crate) fn ttls(&self) -> u64 {
+        self.map.ttls_len() as u64
+    }
+
+    pub(crate) fn ttl(&self, key: &[u8]) -> Option<Duration> {
+        self.map.ttl(key)
+    }
+
+    /// The check of [`Restore::finish`] that needs the pairs, of which `found` have a TTL.
+    pub(crate) fn check_ttls(&self, found: u64) -> Result<(), RestoreError> {
+        if found == self.ttls() {
+            Ok(())
+        } else {
+            Err(RestoreError::Damaged { at: self.end, what: ABSENT_KEY })
+        }
+    }
+}
+
+const ABSENT_KEY: &str = "TTL of an absent key";
+
 #[derive(Clone, Copy, Debug)]
 enum Expected {
     Version,
@@ -137,10 +172,7 @@ impl Restore {
 
     /// Whether a content that begins with these bytes leaves its pairs to tables.
     pub fn needs_tables(start: &[u8]) -> bool {
-        start
-            .first()
-            .and_then(|byte| byte.checked_sub(WITH_TABLES))
-            .is_some_and(|it| (FIRST_VERSION..=VERSION).contains(&it))
+        raftmap_storage::table::are_needed_by(start)
     }
 
     /// Consumes the next chunk, of any length.
@@ -174,7 +206,7 @@ impl Restore {
         let (at, map) = (self.record, self.without_tables()?);
         match map.pairs.ttls.ends.keys().all(|key| map.pairs.tree.get(key).is_some()) {
             true => Ok(map),
-            false => Err(RestoreError::Damaged { at, what: "TTL of an absent key" }),
+            false => Err(RestoreError::Damaged { at, what: ABSENT_KEY }),
         }
     }
 
@@ -185,6 +217,12 @@ impl Restore {
     pub fn check_whole(&self) -> Result<Position, RestoreError> {
         self.check_fed()?;
         if self.omits_pairs { Err(RestoreError::NeedsTables) } else { Ok(self.head.applied) }
+    }
+
+    /// As [`Restore::check_whole`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
+    pub(crate) fn finish_without_pairs(self) -> Result<Outline, RestoreError> {
+        self.check_whole()?;
+        Ok(Outline { end: self.record, map: self.without_tables()? })
     }
 
     fn check_fed(&self) -> Result<(), RestoreError> {

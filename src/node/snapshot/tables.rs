@@ -36,14 +36,14 @@ pub fn map_on(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, LoadE
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.
-pub(in crate::node) struct Spilling<F: Fs> {
+pub(crate) struct Spilling<F: Fs> {
     restore: Restore,
     /// The first error, once there is one.
     writer: Result<Writer<F>, SnapshotError>,
 }
 
 impl<F: Fs> Spilling<F> {
-    pub(in crate::node) fn new(dir: &TableDir<F>, index: u64) -> Self {
+    pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
         sometimes!("a snapshot was loaded into a table");
         Self {
             restore: Restore::for_tables(),
@@ -52,7 +52,7 @@ impl<F: Fs> Spilling<F> {
     }
 
     /// Takes the next chunk. [`Spilling::finish`] reports any error.
-    pub(in crate::node) fn feed(&mut self, content: &[u8]) {
+    pub(crate) fn feed(&mut self, content: &[u8]) {
         let writer = &mut self.writer;
         let _reported_at_the_end = self.restore.feed_passing(content, |record| {
             if let Ok(Err(error)) = writer.as_mut().map(|writer| writer.add(record)) {
@@ -62,7 +62,7 @@ impl<F: Fs> Spilling<F> {
     }
 
     /// Publishes the table, if the content is that of the whole map at `index`.
-    pub(in crate::node) fn finish(self, reader: &Reader) -> Result<StateMachine, LoadError> {
+    pub(crate) fn finish(self, reader: &Reader) -> Result<StateMachine, LoadError> {
         let (writer, position) = (self.writer?, self.restore.check_whole()?);
         if position != reader.id().position {
             return Err(LoadError::OtherPosition { name: reader.id().position, found: position });

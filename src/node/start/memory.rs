@@ -27,7 +27,7 @@ pub(super) fn warn_if_short(memory: Option<u64>) {
 }
 
 /// The usable memory in bytes, at most `given`. `None`: no limit is known.
-pub(in crate::node) fn usable(given: Option<u64>) -> Option<u64> {
+pub(crate) fn usable(given: Option<u64>) -> Option<u64> {
     // Other members would take a smaller figure for a mistake, and ignore it.
     let left = address_space::usable(|| worker_threads() as u64 + OTHER_THREADS)
         .map(|left| left.max(MEMBER_MEMORY_MIN));

@@ -3,7 +3,7 @@
 mod address_space;
 pub(super) mod assemble;
 pub(super) mod directory;
-pub(super) mod memory;
+pub(crate) mod memory;
 mod offline;
 pub mod open;
 pub(super) mod preflight;

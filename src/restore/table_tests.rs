@@ -1,0 +1,150 @@
+//! Sources that are larger than memory: data directories with tables, and backups that are copied to one.
+
+use std::fs;
+
+use raftmap_storage::model::Random;
+use raftmap_storage::table::{BlockCache, TableDir, TableName};
+
+use super::tests::{CLUSTER, LAST, agreed, all, maps, write};
+use super::*;
+use crate::kv::{Limits, StateMachine};
+use crate::node::replica::Input;
+use crate::node::tables::jobs::TableEvent;
+
+/// Where the tables end. Each has keys that no later entry writes, but for the first.
+const ENDS: [u64; 3] = [105, 120, 135];
+
+fn first() -> Configuration {
+    Configuration::first(&[NodeId(1), NodeId(2), NodeId(3)].into())
+}
+
+/// A member's directory with the whole log, and a snapshot on three tables.
+fn member(parent: &Path, id: u64) -> PathBuf {
+    let (dir, identity) = (parent.join(id.to_string()), Identity { cluster: CLUSTER, node: NodeId(id) });
+    let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
+    let (mut wal, _) = raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
+    write(&mut wal, &mut Random::new(id), LAST);
+    let tables = TableDir::new(OsFs, &dir, wal.disk_id(), BlockCache::new(1 << 20))
+        .guarded(wal.guard())
+        .with_block_bytes(64);
+    let mut map = StateMachine::new(Limits::default());
+    for (end, number) in ENDS.into_iter().zip(10_000..) {
+        map = map.blocking();
+        for index in map.applied().index.0 + 1..=end {
+            source::apply(&mut map, &agreed(index)).unwrap();
+        }
+        map.freeze();
+        let target = jobs::Target { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
+        jobs::write_own(target, &tables, (map.image(), &first()), drop, |input| {
+            if let Input::Tables(TableEvent::Flushed(table)) = &input {
+                map.replace_frozen(table).unwrap();
+            } else if let Input::SnapshotWritten(written) = input {
+                let snapshot = Some(SnapshotMark { snapshot: written.unwrap(), reset: false });
+                wal.push(number, Batch { snapshot, ..Batch::default() }).unwrap();
+            }
+        });
+        open::settle(&mut wal).unwrap();
+    }
+    wal.idle().unwrap();
+    drop((wal, tables, map));
+    // An open unlinks the segments and snapshots that are no longer needed.
+    raftmap_storage::open(OsFs, &dir, identity, options).unwrap();
+    dir
+}
+
+fn middle_table(dir: &Path) -> PathBuf {
+    dir.join(TableName { after: ENDS[0], through: ENDS[1] }.to_string())
+}
+
+/// Changes a value, which nothing reads before the pairs are.
+fn flip(table: &Path) {
+    let mut bytes = fs::read(table).unwrap();
+    let at = bytes.windows(60).position(|value| value == [115; 60]).unwrap();
+    bytes[at] ^= 1;
+    fs::write(table, bytes).unwrap();
+}
+
+fn backup(dir: &Path, map: &StateMachine) -> PathBuf {
+    let snapshot = jobs::write(&OsFs, dir, CLUSTER, &map.image(), &first(), None).unwrap();
+    dir.join(raftmap_storage::snapshot::file_name(snapshot.position))
+}
+
+#[test]
+fn a_directory_with_tables_is_restored_with_the_log_above_them() {
+    let (agreed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
+    let found = look(&[member(temp.path(), 1)]).unwrap();
+    assert!(found.0.map.has_tables() && found.sources()[0].damage.is_none());
+    assert_eq!(found.0.map.digest().unwrap(), agreed.digest().unwrap());
+    found.restore_alone(temp.path().join("new"), AcceptLostWrites).unwrap();
+    assert_eq!(look(&[temp.path().join("new")]).unwrap().scan(&all()).unwrap(), agreed.scan(&all()).unwrap());
+}
+
+#[test]
+fn a_damaged_missing_or_foreign_table_is_reported_and_another_source_gives_its_pairs() {
+    let (agreed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
+    let sound = member(temp.path(), 3);
+    let harms: [(&str, &dyn Fn(&Path)); 3] = [
+        ("checksum", &flip),
+        ("missing", &|table| fs::remove_file(table).unwrap()),
+        ("another data directory", &|table| _ = fs::copy(middle_table(&sound), table).unwrap()),
+    ];
+    for (words, harm) in harms {
+        let harmed = member(&temp.path().join(words.len().to_string()), 1);
+        harm(&middle_table(&harmed));
+        let Err(OpenError::Damaged(damage)) = raftmap_storage::verify(OsFs, &harmed, drop) else {
+            panic!("{words}")
+        };
+        assert!(damage.path == middle_table(&harmed) && damage.what.contains(words), "{damage}");
+
+        assert!(matches!(look(std::slice::from_ref(&harmed)), Err(RestoreError::NoBeginning)), "{words}");
+        let found = look(&[harmed, sound.clone()]).unwrap();
+        let damage = found.sources()[0].damage.as_ref().unwrap();
+        assert!(damage.contains("table-") && damage.contains(words), "{damage}");
+        assert_eq!(found.0.map.digest().unwrap(), agreed.digest().unwrap());
+    }
+}
+
+#[test]
+fn a_table_that_fails_after_it_was_verified_fails_the_scan_and_the_restore() {
+    let temp = tempfile::tempdir().unwrap();
+    let (old, new) = (member(temp.path(), 1), temp.path().join("new"));
+    let found = look(std::slice::from_ref(&old)).unwrap();
+    flip(&middle_table(&old));
+    assert!(matches!(found.scan(&all()), Err(RestoreError::Snapshot(SnapshotError::Damaged { .. }))));
+    assert!(found.restore_alone(&new, AcceptLostWrites).is_err());
+    assert_eq!(raftmap_storage::verify(OsFs, &new, drop).unwrap().snapshot, None);
+}
+
+#[test]
+fn tables_are_read_without_the_log_but_a_snapshot_file_not_without_its_directory() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = member(temp.path(), 1);
+    let snapshot = dir.join(raftmap_storage::snapshot::file_name(agreed(ENDS[2]).position));
+    assert!(matches!(look(&[snapshot]), Err(RestoreError::NeedsTables { .. })));
+    for path in fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
+        if path.ends_with("NODE") || path.extension().is_some_and(|extension| extension == "wal") {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    assert_eq!(look(&[dir]).unwrap().0.map.digest().unwrap(), maps()[&ENDS[2]].digest().unwrap());
+}
+
+#[test]
+fn a_backup_that_does_not_fit_in_memory_is_copied_to_a_table_and_a_log_continues_it() {
+    let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
+    let (dir, backup) = (member(temp.path(), 1), backup(temp.path(), &maps[&140]));
+    for (sources, index) in [(vec![backup.clone()], 140), (vec![backup, dir], LAST)] {
+        let left = recovered::gather(&OsFs, &sources, |_| false).unwrap();
+        assert_eq!(left.map.tables().iter().map(|table| table.name().through).collect::<Vec<_>>(), [140]);
+        assert_eq!(left.map.digest().unwrap(), maps[&index].digest().unwrap());
+    }
+}
+
+#[test]
+fn a_backup_of_another_history_is_told_from_a_directory_with_tables() {
+    let temp = tempfile::tempdir().unwrap();
+    let mut other = maps()[&100].clone();
+    other.pass_to(agreed(140).position);
+    let refused = look(&[member(temp.path(), 1), backup(temp.path(), &other)]).unwrap_err();
+    assert!(matches!(refused, RestoreError::Diverged { index: 140, .. }), "{refused}");
+}
