@@ -31,8 +31,9 @@ pub struct NodeConfig {
     /// All members including this one, with the addresses at which the others reach them, all of one address family. If empty,
     /// this node runs alone, as an embedded map with a log.
     pub peers: BTreeMap<u64, SocketAddr>,
-    /// The size limit of the Raft log in bytes, at least 1,000. Default 64 MiB; `None` disables compaction. The map is
-    /// snapshotted by three quarters of the limit, and the log stays below twice the limit plus one entry of the largest size.
+    /// The size limit of the Raft log in bytes, at least 1,000. Default 64 MiB; `None` disables compaction, and keeps the map in
+    /// memory. The map is snapshotted by three quarters of the limit, and the log stays below twice the limit plus one entry of
+    /// the largest size.
     /// Members may have different limits: after an election a member may have to hold as much as another's limit allowed. If the
     /// map is larger than the limit, [`NodeOptions::let_log_follow_map`](crate::NodeOptions::let_log_follow_map) makes writes
     /// faster.

@@ -13,8 +13,10 @@
 //!
 //! - **It has** transactions, watches, locks, leader election, TTLs and backups, with blocking and async calls. In one process a
 //!   read runs on the caller's thread, and takes under a microsecond.
-//! - **It is not** for data larger than memory, since every member holds all of it. It has no SQL, no sharding and no old versions
-//!   of keys. It needs Unix and a C compiler, and brings tokio. It compiles for macOS, but has been run on Linux only.
+//! - **It holds** more than fits in memory: the map of a single node then goes on in sorted files. A cluster's default quota keeps
+//!   its map within memory.
+//! - **It has no** SQL, no sharding and no old versions of keys. It needs Unix and a C compiler, and brings tokio. It compiles for
+//!   macOS, but has been run on Linux only.
 //!
 //! # Cargo features
 //!
@@ -114,7 +116,8 @@
 //!
 //! - **A write** costs a message to the leader, one from the leader to each other member, and an `fdatasync` on a quorum.
 //!   Concurrent writes share messages and syncs. Each is applied exactly once, even if it had to be retried.
-//! - **A read** costs a message to the leader and a round of heartbeats, which concurrent reads share. It touches no disk.
+//! - **A read** costs a message to the leader and a round of heartbeats, which concurrent reads share. It touches no disk
+//!   while the map fits in memory.
 //! - **A stale read** sees this client's own writes, unless none of the servers that it is connected to has applied them.
 //! - On the leader's own node, the message to the leader is a function call. A read that needs no other member runs on the
 //!   caller's thread.

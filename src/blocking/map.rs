@@ -278,7 +278,8 @@ impl Map {
         timed fn limits() -> Result<Limits>;
         /// How large the map is, and the size at which writes that grow it are refused.
         timed fn quota() -> Result<Quota>;
-        /// Sets the quota in bytes, and returns once that is on disk. `None` restores the default, which follows from the memory.
+        /// Sets the quota in bytes, and returns once that is on disk. `None` restores the default, which follows from the disk,
+        /// or in a cluster from the voters' memory.
         timed fn set_quota(bytes: Option<u64>) -> Result<(), MemberError>;
         /// The members of the cluster and their state, as the leader knows them.
         timed fn members() -> Result<Members>;

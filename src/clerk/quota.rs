@@ -46,7 +46,8 @@ impl Clerk {
         }
     }
 
-    /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, derived from the voters' memory.
+    /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, derived from the voters' memory,
+    /// or from the disk of a node that is alone.
     /// A quota of 1 freezes the map's size; any other must have room for a key, which takes 65 bytes.
     ///
     /// ```

@@ -67,7 +67,7 @@ pub(crate) struct Failure {
 const HINTS: [(&str, &str); 4] = [
     ("no answer within ", "`raftmap status` shows which nodes answer, and what they wait for"),
     ("no space left for the log", "the full disk is the leader's"),
-    ("beyond its quota", "the command for that is `raftmap quota`"),
+    ("a larger quota with", "the command for that is `raftmap quota`"),
     ("certificate does not allow", "so does `raftmap cert show`"),
 ];
 

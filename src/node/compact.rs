@@ -6,7 +6,8 @@ use crate::clerk::error::{Error, Result};
 
 impl Node {
     /// Gives disk space back now: writes a snapshot of the map, and returns once the older log and snapshot files are deleted.
-    /// Reads and writes continue meanwhile. In a cluster, this compacts this member's directory only.
+    /// Reads and writes continue meanwhile. In a cluster, this compacts this member's directory only. A map that is larger than
+    /// memory also merges all its tables, which rewrites every pair.
     ///
     /// It is rarely needed. A node compacts by itself when its log nears the bound, and when most of the map was deleted. A
     /// private map also does when it is opened or closed, if its directory is several times as large as its pairs.

@@ -55,6 +55,7 @@ impl OpenOptions {
     }
 
     /// The bytes of memory that the map may use, as [`NodeOptions::memory`](crate::NodeOptions::memory). At least 1 MiB.
+    /// A map that outgrows it goes on in tables on disk.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }
@@ -62,7 +63,7 @@ impl OpenOptions {
 
     /// Bounds the log at this many bytes, as [`NodeConfig::max_raft_state`](crate::NodeConfig::max_raft_state). By default the
     /// bound grows with the map. A lower one means a smaller directory and a faster open, but more writing: each snapshot holds
-    /// the whole map.
+    /// the whole map, as long as that fits in memory.
     #[doc(alias("log_bound"))]
     #[must_use]
     pub fn max_raft_state(self, bytes: u64) -> Self {

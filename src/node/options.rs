@@ -211,9 +211,10 @@ impl NodeOptions {
         Self { wait_unit: Some(unit), ..self }
     }
 
-    /// The bytes of memory that this node may use, if it shares its process or machine. The [quota](crate::Clerk::quota) and the
-    /// bounds of its queues are derived from it. The default and the maximum are the smallest of the machine's RAM, the cgroup's
-    /// limit and the process's resource limits. The minimum is 16 MiB.
+    /// The bytes of memory that this node may use, if it shares its process or machine. The bounds of its queues and a
+    /// cluster's [quota](crate::Clerk::quota) are derived from it, and so is the size at which the map of a node that is alone
+    /// moves to tables on disk. The default and the maximum are the smallest of the machine's RAM, the cgroup's limit and the
+    /// process's resource limits. The minimum is 16 MiB.
     #[must_use]
     pub fn memory(self, bytes: u64) -> Self {
         Self { memory: Some(bytes), ..self }

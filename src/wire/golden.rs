@@ -298,6 +298,8 @@ fn quotas() {
     check_response(Err(at_quota(super::quota::QuotaSource::Setting)), "05010d070800");
     check_response(Err(at_quota(super::quota::QuotaSource::Member { id: 3, memory: 9 })), "05010d0708010309");
     check_response(Err(at_quota(super::quota::QuotaSource::Process { memory: 9 })), "05010d07080209");
+    check_response(Err(at_quota(super::quota::QuotaSource::Disk { space: 9 })), "05010d07080309");
+    check_response(Err(at_quota(super::quota::QuotaSource::Ttls)), "05010d070804");
 
     let named = at_quota(super::quota::QuotaSource::Setting);
     for (protocol_max, expected) in

@@ -15,7 +15,7 @@ pub struct Quota {
     pub limit: Option<u64>,
     /// The quota that an operator has set.
     pub set: Option<u64>,
-    /// The quota that follows from the smallest memory of a voter. `None`: no voter's memory is known.
+    /// The default quota: from the smallest memory of a voter, or from the disk for a map that may outgrow memory. `None`: no voter's memory is known.
     pub automatic: Option<u64>,
     /// What determines `limit`. `None`: there is no quota, or the leader is of version 0.3.0 and does not say. Not serialized.
     #[serde(skip)]
@@ -36,7 +36,7 @@ pub enum QuotaSource {
         /// The bytes of memory that it may use.
         memory: u64,
     },
-    /// The memory of a private map.
+    /// The memory of a private map whose disk allows no more.
     #[non_exhaustive]
     Process {
         /// The bytes of memory that it may use.
@@ -54,12 +54,13 @@ pub enum QuotaSource {
 
 /// The gauge with the id of the member that determines the quota; 0 if none does.
 const MEMBER: &str = "map_quota_member_now";
-/// The gauge with the memory that determines the quota; 0 if the quota is set.
+/// The gauge with the memory that determines the quota; 0 if none does.
 const MEMORY: &str = "map_quota_memory_bytes_now";
+/// The gauge with the disk space that determines the quota; 0 if none does.
 const DISK: &str = "map_quota_disk_bytes_now";
 
 impl QuotaSource {
-    /// The source as two gauges among a node's counters.
+    /// The source as three gauges among a node's counters.
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
             Self::Setting | Self::Ttls => (0, 0, 0),

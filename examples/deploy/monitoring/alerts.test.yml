@@ -137,7 +137,7 @@ tests:
           - exp_labels: { severity: warning, cluster: a }
             exp_annotations:
               summary: "The map of cluster a uses 85% of its quota"
-              description: "At the quota, writes that grow the map are refused. Delete keys, add memory, or run `raftmap quota`."
+              description: "At the quota, writes that grow the map are refused. Delete keys, or add the memory or disk that `raftmap quota` names."
 
   - name: a disk is full at times
     interval: 1m

@@ -97,7 +97,7 @@ groups:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.cluster }} refuses writes at its quota"
-          description: "Delete keys, add memory, or run `raftmap quota`."
+          description: "Delete keys, or add the memory or disk that `raftmap quota` names."
 
       # A single voter never tolerates a failure, so it is left out.
       - alert: RaftmapNoFailureTolerated
@@ -174,7 +174,7 @@ groups:
           severity: warning
         annotations:
           summary: "The map of cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota"
-          description: "At the quota, writes that grow the map are refused. Delete keys, add memory, or run `raftmap quota`."
+          description: "At the quota, writes that grow the map are refused. Delete keys, or add the memory or disk that `raftmap quota` names."
 
       - alert: RaftmapDiskLow
         expr: raftmap_disk_free_bytes < raftmap_disk_needed_bytes

@@ -11,7 +11,7 @@ use crate::cli::terminal::output::{self, Style};
 
 const HELP: &str = "\
 At the quota, writes that would grow the map are refused; reads, locks, backups, expiry and all other writes continue. By default \
-the quota is derived from the smallest memory limit among the voters. Setting it requires a member's or an operator's certificate, \
+the quota of a cluster is derived from the smallest memory limit among the voters, and that of a single node from its disk. Setting it requires a member's or an operator's certificate, \
 and ends the way back to release 0.2.0, so it is refused while a member runs with --max-protocol 2.
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.
@@ -24,7 +24,7 @@ Examples:
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
 pub(crate) struct Args {
-    /// The new quota; `auto` derives it from the voters' memory, and 1 freezes the map's size
+    /// The new quota; `auto` returns to the default, and 1 freezes the map's size
     #[arg(value_name = "SIZE", value_parser = parse)]
     set: Option<Bound>,
     #[command(flatten)]
@@ -68,9 +68,16 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
     }
     if let Some(automatic) = automatic.filter(|automatic| set > Some(*automatic)) {
         let fits = size::show(automatic);
-        output::note(&format!(
-            "raftmap: the smallest voter has memory for {fits}: a larger map may get it killed"
-        ));
+        let has_tables = gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version >= 4);
+        output::note(&match has_tables {
+            true => format!(
+                "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \
+                 its size on that member's disk"
+            ),
+            false => {
+                format!("raftmap: the smallest voter has room for {fits}: a larger map may get it killed")
+            }
+        });
     }
     Ok(Exit::Done)
 }

@@ -103,7 +103,7 @@ pub(crate) struct Args {
     /// 0.1.0, 0.2.0 or 0.3.0. Membership changes need 2. Concurrent writes share log entries with 3, and transactions with 4
     #[arg(long, env = "RAFTMAP_MAX_PROTOCOL", alias = "speak", value_name = "VERSION")]
     max_protocol: Option<u32>,
-    /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log.
+    /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
     #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_or_never)]
     max_raft_state: Option<Bound>,
@@ -131,7 +131,7 @@ pub(crate) struct Args {
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
     #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 1 << 20 }>)]
     disk_quota: Option<u64>,
-    /// Memory that this node may use on a shared machine; the map's quota is derived from it. At least 16MiB. Default: the
+    /// Memory that this node may use on a shared machine; a larger map goes on disk, or in a cluster meets its quota. At least 16MiB. Default: the
     /// smallest of RAM, the cgroup limit and ulimit
     #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 16 << 20 }>)]
     memory: Option<u64>,

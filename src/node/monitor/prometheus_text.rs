@@ -69,10 +69,19 @@ pub(super) fn encode(
         "The size at which writes that grow the map are refused.",
         count("map_quota_bytes_now"),
     );
+    all.plain("tables", "Table files of a map that is larger than memory.", count("map_tables_now"));
+    all.plain("table_bytes", "The size of those files.", count("map_table_bytes_now"));
+    all.plain("table_flushes_total", "Tables that snapshots have written.", count("map_tables_written"));
+    all.plain("table_merges_total", "Complete merges of tables.", count("map_table_merges"));
+    all.plain(
+        "cold_reads_total",
+        "Queries that a reader thread has read from tables.",
+        count("map_cold_reads"),
+    );
     all.plain("sessions", "Client sessions.", status.sessions);
     all.plain("watches", "Watch requests that wait for a change.", count("map_followers_now"));
     all.plain("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
-    all.plain("disk_bytes", "All log segments and snapshots.", status.disk_bytes);
+    all.plain("disk_bytes", "All log segments, snapshots and tables.", status.disk_bytes);
     all.plain(
         "disk_free_bytes",
         "The space that the data directory can still take.",
@@ -80,7 +89,11 @@ pub(super) fn encode(
     );
     let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
     let needed = count("map_used_bytes_now").map(|map| map.saturating_add(log_growth));
-    all.plain("disk_needed_bytes", "The space for the next snapshot, and for the log until then.", needed);
+    all.plain(
+        "disk_needed_bytes",
+        "The space for the next snapshot or a merge of all tables, and for the log until then.",
+        needed,
+    );
     all.plain("disk_full", "1 if the disk has no room for more log.", u64::from(status.no_space));
     let fill = count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|all| *all > 0));
     let fill = fill.map(|(here, all)| (Vec::new(), here as f64 / all as f64));
