@@ -694,6 +694,27 @@ mod tests {
         tokio::try_join!(ours.shutdown(), theirs.shutdown()).unwrap();
     }
 
+    #[tokio::test]
+    async fn a_check_finds_the_ttl_of_an_absent_key() {
+        let dir = tempfile::tempdir().unwrap();
+        let (map, file) =
+            (crate::Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("backup"));
+        map.put_for("key", "value", Duration::from_secs(3_600)).await.unwrap();
+        map.backup(&file).await.unwrap();
+        let reader = Reader::open_file(&OsFs, &file).unwrap();
+        let mut content: Vec<u8> = reader.content().flat_map(Result::unwrap).collect();
+        // The last record is the TTL, and ends with its key.
+        *content.last_mut().unwrap() ^= 1;
+        let mut writer =
+            Writer::with_roster(OsFs, dir.path(), reader.header().clone(), reader.roster()).unwrap();
+        writer.write(&content).unwrap();
+        let refused = check(&dir.path().join(file_name(writer.publish().unwrap().position))).unwrap_err();
+        assert!(
+            matches!(refused, BackupError::Content { source: RestoreError::Damaged { .. }, .. }),
+            "{refused:?}"
+        );
+    }
+
     #[test]
     fn an_image_counts_only_with_the_id_of_the_cluster() {
         use raftmap_storage::types::{DiskId, NodeId};
