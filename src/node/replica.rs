@@ -396,9 +396,9 @@ impl Replica {
             .into_iter()
             .filter(|outbound| !is_withheld(outbound.to))
             .for_each(|outbound| host.send(outbound));
+        let marked = ready.batch.as_ref().and_then(|(number, batch)| Some((*number, batch.snapshot?)));
         if let Some((number, batch)) = ready.batch {
             let last = batch.entries.last().map(|entry| entry.position.index);
-            self.tables.submitted(number, &batch);
             match self.may_wait_for(&batch) {
                 true => host.submit_at_once(number, batch),
                 false => host.submit(number, batch),
@@ -418,6 +418,9 @@ impl Replica {
             self.withdraw(host);
             self.restore(snapshot, host)?;
         }
+        marked
+            .into_iter()
+            .for_each(|(number, mark)| self.tables.submitted(number, mark.snapshot.position.index));
         // Before anything is acknowledged: the cluster id is recorded first.
         self.membership.look_at_raft(&self.raft, host);
         self.check_fault()?;

@@ -5,7 +5,7 @@
 //! table, so that the next scan of a queue's head can jump.
 
 use bytes::Bytes;
-use raftmap_storage::table::{Access, Cursor, Direction, Part, RemovedRange, Table, TableError};
+use raftmap_storage::table::{Access, Cursor, Direction, Part, Record, RemovedRange, Table, TableError};
 
 use super::{Layers, ReadResult};
 use crate::kv::query::scan::Pair;
@@ -26,7 +26,10 @@ pub(in crate::kv) struct MergedScan<'a> {
     end: Option<&'a [u8]>,
     direction: Direction,
     layers: &'a Layers,
+    /// How many keys were passed as removed.
     removed: u32,
+    /// How many more records were skipped than returned.
+    skipped: i64,
 }
 
 /// The pairs of one layer.
@@ -64,7 +67,7 @@ impl<'a> MergedScan<'a> {
         direction: Direction,
     ) -> ReadResult<Self> {
         let (sources, tombstones) = (Vec::new(), Vec::new());
-        let mut scan = Self { sources, tombstones, start, end, direction, layers, removed: 0 };
+        let mut scan = Self { sources, tombstones, start, end, direction, layers, removed: 0, skipped: 0 };
         let frozen = layers.older.frozen.as_ref().map(|frozen| (&frozen.pairs, &frozen.tombstones));
         for (age, (pairs, tombstones)) in [(tree, &layers.tombstones)].into_iter().chain(frozen).enumerate() {
             let mut pairs: Box<dyn Iterator<Item = Located<'a>>> = match direction {
@@ -112,6 +115,7 @@ impl<'a> MergedScan<'a> {
 
     /// The current pair; `None` at the end.
     pub(in crate::kv) fn pair(&mut self) -> ReadResult<Option<Pair>> {
+        self.skipped -= 2;
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
             Some(SourcePairs::Tree(next, _)) => next.map(|(page, pair)| Pair {
@@ -119,6 +123,11 @@ impl<'a> MergedScan<'a> {
                 value: page.value(pair),
                 version: pair.version,
             }),
+            // Where most records are skipped, each pair would keep a block of its own in memory.
+            Some(SourcePairs::Table(cursor, _)) if self.skipped > 0 => {
+                let Record { key, value, version, .. } = cursor.record()?;
+                Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
+            }
             Some(SourcePairs::Table(cursor, _)) => {
                 let (key, value) = cursor.shared()?;
                 Some(Pair { key, value, version: cursor.version()? })
@@ -169,6 +178,7 @@ impl<'a> MergedScan<'a> {
     }
 
     fn pass(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
+        self.skipped += 1;
         let Some((source, later)) = self.sources.get_mut(at..).and_then(<[_]>::split_first_mut) else {
             return Ok(());
         };

@@ -8,7 +8,7 @@ use raftmap_storage::types::Position;
 
 use super::format::{self, Head, StoredPair, WITH_TABLES, put_life, put_session, put_tables};
 use crate::kv::command::{LogTime, SessionId};
-use crate::kv::layers::{Frozen, ReadResult};
+use crate::kv::layers::{Frozen, Layers, ReadResult};
 use crate::kv::machine::StateMachine;
 use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
@@ -45,6 +45,12 @@ impl Image {
     /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
     pub fn frozen(&self) -> Option<&Frozen> {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
+    }
+
+    /// Lets go of the frozen tree and the tables, once all are durable. Only
+    /// [`into_chunks_without_pairs`](Self::into_chunks_without_pairs) may follow.
+    pub(crate) fn release_pairs(&mut self) {
+        self.machine.pairs.layers = Some(Layers::above(Vec::new(), self.applied().index.0));
     }
 
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.

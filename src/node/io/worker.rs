@@ -67,6 +67,13 @@ pub fn start<T: Send + 'static>(
 }
 
 impl<T: Send + 'static> WorkSender<T> {
+    /// Starts the thread if there is none. `false`: the process cannot have another, so a sender would do the work itself.
+    pub fn has_thread(&self) -> bool {
+        let mut state = lock(&self.0.state);
+        state.has_thread = state.has_thread || self.0.spawn(LINGER).is_ok();
+        state.has_thread
+    }
+
     /// Queues an item. A worker that has panicked takes none; the node is stopping then.
     pub fn send(&self, item: T) {
         let mut state = lock(&self.0.state);

@@ -124,6 +124,11 @@ impl Replica {
         Ok(self.map.applied() != before)
     }
 
+    /// Whether committed entries wait for another try of a read, or of writing a table.
+    pub(super) fn has_failed_to_apply(&self) -> bool {
+        self.backlog.pause > 0 || self.waits_for_space() || !self.snapshot.is_at_rest() && self.is_tree_full()
+    }
+
     /// Whether committed entries wait for disk space.
     pub(super) fn waits_for_space(&self) -> bool {
         !self.backlog.entries.is_empty() && self.is_disk_full() && self.is_tree_full()

@@ -22,8 +22,9 @@ pub(super) struct SnapshotState {
     spoiled: Option<SnapshotId>,
     /// The image and its configuration, to be written once all entries in it are durable here.
     taken: Option<(Image, Arc<Configuration>)>,
-    /// The image of the frozen tree, until its table is written. A failed attempt is repeated with it.
-    unflushed: Option<(Image, Arc<Configuration>)>,
+    /// The image that a tree was frozen for, until its snapshot is written. A failed attempt is repeated with it: each new one
+    /// would leave another table that no merge may take.
+    unwritten: Option<(Image, Arc<Configuration>)>,
     /// A snapshot is being written.
     writing: bool,
     /// Ticks to wait before another try, after a snapshot failed.
@@ -64,7 +65,7 @@ impl SnapshotState {
 
     /// The frozen tree has its table.
     pub(super) fn flushed(&mut self) {
-        self.unflushed = None;
+        self.unwritten.iter_mut().for_each(|(image, _)| image.release_pairs());
     }
 
     /// The length of the latest snapshot.
@@ -156,19 +157,22 @@ impl Replica {
     }
 
     fn take_snapshot(&mut self, host: &mut impl Host) {
-        if self.snapshot.unflushed.is_some() {
-            return self.snapshot.taken.clone_from(&self.snapshot.unflushed);
+        let may_freeze = !self.backlog.is_out() && !self.waits_for_merges();
+        let must_freeze =
+            self.map.frozen().is_none() && self.map.tree_bytes() >= self.tables.sizes.tree_bytes;
+        if self.snapshot.unwritten.is_some() && !(may_freeze && must_freeze) {
+            return self.snapshot.taken.clone_from(&self.snapshot.unwritten);
         }
         // A snapshot that is only written again keeps its form.
         if self.needs_tables() && self.map.applied_index() > self.snapshot.index() {
-            if self.backlog.is_out() || self.waits_for_merges() {
+            if !may_freeze {
                 return;
             }
             self.freeze(host);
         }
         self.tables.taken(&self.map);
         self.snapshot.taken = Some(self.image());
-        self.snapshot.unflushed = self.snapshot.taken.clone().filter(|(image, _)| image.frozen().is_some());
+        self.snapshot.unwritten = self.snapshot.taken.clone().filter(|(image, _)| image.frozen().is_some());
     }
 
     /// Slows the snapshot that is being written, in favour of writes, while the log is below its bound and no member waits.
@@ -211,7 +215,7 @@ impl Replica {
         if self.needs_tables() {
             let near = self.log_bound().is_some_and(|bound| self.is_log_near(bound, bound));
             return self.may_take_snapshot()
-                && (near || self.snapshot.unflushed.is_some() || self.is_table_due());
+                && (near || self.snapshot.unwritten.is_some() || self.is_table_due());
         }
         let Some(least) = self.config.max_raft_state else { return false };
         // The bound of a long log is known only once the log is replayed.
@@ -264,12 +268,13 @@ impl Replica {
         let no_space = matches!(result, Err(SnapshotError::NoSpace { .. }));
         // The log can do without the snapshot of a compaction. If it needs one, the next attempt reports the disk as full.
         let is_needed = self.snapshot.no_space
-            || self.snapshot.unflushed.is_some()
+            || self.map.frozen().is_some()
             || self.compaction.awaits_snapshot().is_none();
         self.snapshot.no_space = no_space && is_needed;
         self.make_room();
         match result {
             Ok(snapshot) => {
+                self.snapshot.unwritten = None;
                 // If nothing was applied since, the same file was written again.
                 if let Some(spoiled) = self.snapshot.spoiled.take()
                     && self.snapshot.latest == Some(spoiled)
@@ -403,7 +408,7 @@ impl Replica {
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);
         self.let_log_follow_map();
-        (self.snapshot.taken, self.snapshot.unflushed) = (None, None);
+        (self.snapshot.taken, self.snapshot.unwritten) = (None, None);
         self.backlog.clear();
         self.tables.installed(&self.map);
         self.snapshot.no_space = false;

@@ -53,7 +53,10 @@ impl Replica {
             return self.append_alone(write.payload(COMMAND, at).into(), host);
         }
         self.span.writes.push(at, write);
-        self.span.appends += usize::from(write.operation.appends());
+        // Under the automatic quota of its memory, no member has tables.
+        if self.map.has_tables() || self.raft.configuration().quota.is_some() {
+            self.span.appends += usize::from(write.operation.appends());
+        }
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
         Ok(Position { index, term: self.soft.term })
     }

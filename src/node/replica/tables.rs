@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use raftmap_storage::table::Table;
-use raftmap_storage::types::{Batch, Index};
+use raftmap_storage::types::Index;
 
 use super::merges::Merges;
 use super::{Host, Job, Replica};
@@ -103,9 +103,9 @@ impl Tables {
         (self.latest, self.has_whole_snapshot) = (Covered::of(map), map.has_tables());
     }
 
-    #[inline]
-    pub(super) fn submitted(&mut self, number: BatchNumber, batch: &Batch) {
-        if batch.snapshot.is_some_and(|mark| mark.snapshot.position.index == self.latest.index) {
+    /// This batch records the snapshot at `index`.
+    pub(super) fn submitted(&mut self, number: BatchNumber, index: Index) {
+        if index == self.latest.index {
             self.submitted.push_back((number, self.latest));
         }
     }

@@ -86,12 +86,13 @@ impl Replica {
         self.leaving.is_some() && self.is_alone()
     }
 
-    /// Whether a node that stops must first answer writes that are in its log. On a full disk they might wait for ever.
+    /// Whether a node that stops must first answer writes that are in its log. On a full or failing disk they might wait
+    /// for ever.
     pub(super) fn has_last_writes(&self) -> bool {
         self.is_leaving_alone()
             && self.waiting.writes() > 0
             && !self.raft.no_space()
-            && !self.waits_for_space()
+            && !self.has_failed_to_apply()
     }
 
     /// Whether there is room for one more write, on the disk and among the pending ones.

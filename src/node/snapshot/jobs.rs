@@ -83,8 +83,8 @@ pub struct JobSender {
     digests: Arc<AtomicUsize>,
     images: Images,
     pause: PauseRequest,
-    /// Starts the jobs that have threads of their own.
-    on_tables: Box<dyn Fn(Job) + Send>,
+    /// Starts a job on a thread of its own, or returns it if there is none to be had.
+    on_tables: Box<dyn Fn(Job) -> Option<Job> + Send>,
 }
 
 impl JobSender {
@@ -114,7 +114,9 @@ impl JobSender {
             Job::SendSnapshot { tables, .. } => !tables.is_empty(),
             job => matches!(job, Job::Tables(_)),
         };
-        if reads_tables { (self.on_tables)(job) } else { self.jobs.send(job) }
+        if let Some(job) = if reads_tables { (self.on_tables)(job) } else { Some(job) } {
+            self.jobs.send(job);
+        }
     }
 
     /// Lets the snapshot that is being written pause once, unless a digest waits behind it.
@@ -157,9 +159,7 @@ impl<F: Fs> Jobs<F> {
             let _owned = &close;
             running.run(job);
         })?;
-        let on_tables = Box::new(move |job| {
-            weak.upgrade().into_iter().zip([job]).for_each(|(it, job)| it.start_on_tables(job))
-        });
+        let on_tables = Box::new(move |job| weak.upgrade()?.start_on_tables(job));
         let ends = [WorkerEnd::new(move || threads.join()), writer, reader];
         Ok((JobSender { jobs, read_jobs, unwritten, shared, digests, images, pause, on_tables }, ends))
     }
@@ -174,14 +174,17 @@ struct Running<F: Fs> {
 }
 
 impl<F: Fs> Running<F> {
-    fn start_on_tables(self: Arc<Self>, job: Job) {
-        match job {
-            Job::Tables(job) => self.threads.start(job, &self.jobs.tables),
-            job => self.threads.clone().start_long(move || {
+    fn start_on_tables(self: Arc<Self>, job: Job) -> Option<Job> {
+        let of_tables = if let Job::Tables(job) = &job { Some(job) } else { None };
+        let Some(thread) = self.threads.reserve(of_tables) else { return Some(job) };
+        thread.run(move || match job {
+            Job::Tables(job) => job.run(&self.jobs.tables, &self.threads),
+            job => {
                 self.run(job);
                 None
-            }),
-        }
+            }
+        });
+        None
     }
 
     fn run(&self, job: Job) {
@@ -467,7 +470,7 @@ mod tests {
             digests,
             images,
             pause,
-            on_tables: Box::new(drop),
+            on_tables: Box::new(Some),
         };
         let commit = |checksum| StateFile::Commit {
             mark: CommitMark { position: Position::ZERO, checksum },

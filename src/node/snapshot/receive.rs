@@ -172,13 +172,16 @@ impl<F: Fs> Arrivals<F> {
         &self,
         receiver: &mut Receiver<F>,
         loading: &mut Option<Loading<F>>,
-    ) -> Result<bool, SnapshotError> {
+    ) -> Result<bool, Refused> {
         if loading.is_none() && receiver.read_back()?.is_some() {
             let (SnapshotId { position, length, .. }, configuration) =
                 (*receiver.id(), Configuration::decode(receiver.roster()));
             let is_allowed = configuration.is_ok_and(|it| it.cluster_version.has_tables());
             *loading = Some(match self.tables.as_ref().filter(|(_, bytes)| length > *bytes && is_allowed) {
-                Some((tables, _)) => Loading::OnDisk(Spilling::new(tables, position.index.0).into()),
+                Some((tables, _)) => {
+                    self.find_room(length - receiver.offset() + length + length / 8)?;
+                    Loading::OnDisk(Spilling::new(tables, position.index.0).into())
+                }
                 None => Loading::InMemory(Building::new(length)),
             });
             receiver.rewind();

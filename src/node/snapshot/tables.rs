@@ -85,7 +85,16 @@ pub fn whole<F: Fs>(
         return Ok(Some(reader));
     }
     sometimes!("a snapshot for a member was written from tables");
-    let image = map_on(&reader, tables)?.image();
+    let map = map_on(&reader, tables)?;
+    // A file that cannot fit would fill the disk for the log.
+    if fs.available_space(dir).is_ok_and(|free| free < map.pair_records_bytes() + reader.id().length) {
+        return Err(SnapshotError::NoSpace {
+            path: dir.into(),
+            source: std::io::ErrorKind::StorageFull.into(),
+        }
+        .into());
+    }
+    let image = map.image();
     let mut writer = SnapshotWriter::with_roster(fs.clone(), dir, reader.header().clone(), reader.roster())?;
     for chunk in image.into_chunks() {
         if is_cancelled() {

@@ -181,8 +181,8 @@ pub fn open<F: Fs>(fs: &F, options: &NodeOptions, cluster: ClusterId) -> Result<
     let sizes = if options.private.is_some() { sizes.growing() } else { sizes };
     let tables = match options.is_read_only() {
         true => sizes.tables.read_only(),
-        // The option keeps the way back to an earlier release open, which a table would close.
-        false if !options.max_protocol.has_tables() => sizes.tables.staying_in_memory(),
+        // Tables need snapshots, which a log without a bound does not have.
+        false if config.max_raft_state.is_none() => sizes.tables.staying_in_memory(),
         false => sizes.tables,
     };
     let sizes = Sizes { tables, ..sizes };

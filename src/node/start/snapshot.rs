@@ -42,7 +42,7 @@ pub(super) fn load<F: Fs>(
         let is_allowed = configuration.named().count() == 1 && max_protocol.has_tables()
             || configuration.cluster_version.has_tables();
         let has_room = || dir.room().is_none_or(|room| room > snapshot.length + snapshot.length / 8);
-        if snapshot.length <= map_bytes || !is_allowed || config.max_raft_state.is_none() || !has_room() {
+        if snapshot.length <= map_bytes || !is_allowed || !has_room() {
             return Ok(Loaded { configuration, map: jobs::map_of(&reader)?, has_built_table: false });
         }
         tracing::info!(

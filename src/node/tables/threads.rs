@@ -4,9 +4,6 @@
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use raftmap_storage::fs::Fs;
-use raftmap_storage::table::TableDir;
-
 use super::jobs::{Runner, TableJob};
 use crate::kv::StateMachine;
 use crate::node::host::Input;
@@ -23,6 +20,9 @@ type Task = Box<dyn FnOnce() -> Option<Input> + Send>;
 /// Runs the jobs on one node's tables.
 #[derive(Clone)]
 pub(in crate::node) struct TableThreads(Arc<Pools>);
+
+/// A thread that waits for one task.
+pub(in crate::node) struct Reserved(Arc<WorkSender<Task>>);
 
 struct Pools {
     /// Apart from the others, so that all pages of the tree come from one thread's heap.
@@ -57,19 +57,16 @@ impl TableThreads {
         Self(Arc::new(Pools { apply, reads, long, spare_readers, is_stopping, shared }))
     }
 
-    pub(in crate::node) fn start<F: Fs>(&self, job: TableJob, dir: &Arc<TableDir<F>>) {
+    /// A thread for `job`, or for other work that reads the whole map. `None`: the process cannot have another, or the node stops.
+    pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<Reserved> {
         let pool = match job {
-            TableJob::Apply(_) => &self.0.apply,
-            TableJob::Read { .. } | TableJob::Try { .. } => &self.0.reads,
-            TableJob::Merge { .. } | TableJob::Sweep { .. } | TableJob::Discard(_) => &self.0.long,
+            Some(TableJob::Apply(_)) => &self.0.apply,
+            Some(TableJob::Read { .. } | TableJob::Try { .. }) => &self.0.reads,
+            Some(TableJob::Merge { .. } | TableJob::Sweep { .. } | TableJob::Discard(_)) | None => {
+                &self.0.long
+            }
         };
-        let (threads, dir) = (self.clone(), dir.clone());
-        pool.run(Box::new(move || job.run(&dir, &threads)), &self.0.shared);
-    }
-
-    /// Runs work that reads the whole map.
-    pub(in crate::node) fn start_long(&self, work: impl FnOnce() -> Option<Input> + Send + 'static) {
-        self.0.long.run(Box::new(work), &self.0.shared);
+        pool.reserve(&self.0.shared)
     }
 
     /// Cancels the long jobs, and waits for all. Returns whether one has panicked.
@@ -103,33 +100,44 @@ impl Runner for TableThreads {
             if self.0.spare_readers.fetch_update(Ordering::Relaxed, Ordering::Relaxed, take).is_err() {
                 break;
             }
+            let Some(thread) = self.0.reads.reserve(&self.0.shared) else {
+                self.0.spare_readers.fetch_add(1, Ordering::Relaxed);
+                break;
+            };
             let (work, pools) = (work.clone(), self.0.clone());
             let help = move || {
                 read(&work);
                 pools.spare_readers.fetch_add(1, Ordering::Relaxed);
                 None
             };
-            self.0.reads.run(Box::new(help), &self.0.shared);
+            thread.run(help);
         }
         read(&work);
     }
 }
 
+impl Reserved {
+    /// Runs `work`, and passes its result to the replica.
+    pub(in crate::node) fn run(self, work: impl FnOnce() -> Option<Input> + Send + 'static) {
+        self.0.send(Box::new(work));
+    }
+}
+
 impl Pool {
-    fn run(&self, task: Task, shared: &Arc<Shared>) {
-        let tasks = lock(&self.workers).as_mut().and_then(|workers| {
-            let idle = workers.iter().find(|worker| !worker.is_busy.swap(true, Ordering::AcqRel));
-            idle.map(|worker| worker.tasks.clone()).or_else(|| {
-                workers.push(self.new_worker(shared.clone())?);
-                workers.last().map(|worker| worker.tasks.clone())
-            })
-        });
-        tasks.inspect(|tasks| tasks.send(task));
+    fn reserve(&self, shared: &Arc<Shared>) -> Option<Reserved> {
+        let mut workers = lock(&self.workers);
+        let workers = workers.as_mut()?;
+        let idle = workers.iter().position(|worker| !worker.is_busy.load(Ordering::Acquire));
+        if idle.is_none() {
+            workers.push(self.new_worker(shared.clone())?);
+        }
+        let worker = idle.map_or(workers.last(), |at| workers.get(at)).filter(|it| it.tasks.has_thread())?;
+        worker.is_busy.store(true, Ordering::Relaxed);
+        Some(Reserved(worker.tasks.clone()))
     }
 
-    /// A worker that counts as busy.
     fn new_worker(&self, shared: Arc<Shared>) -> Option<PoolWorker> {
-        let is_busy = Arc::new(AtomicBool::new(true));
+        let is_busy = Arc::new(AtomicBool::new(false));
         let flag = is_busy.clone();
         let run = move |task: Task| {
             let panicked = |_| Some(Input::Failed(StopReason::Thread("a job on the tables".into())));
