@@ -111,7 +111,9 @@ impl Footer {
             records => PartFooter::take(records, &mut rest, offset).map(Some),
         };
         let parts = [part()?, part()?];
-        (rest.is_empty() && horizon <= name.through).then_some(Self {
+        // No checksum would cover bytes between the last root and the footer.
+        let end = parts.iter().flatten().map(|part| part.root.end()).max().unwrap_or(MAGIC.len() as u64);
+        (rest.is_empty() && horizon <= name.through && end == offset).then_some(Self {
             disk: DiskId(*disk),
             name,
             horizon,
