@@ -42,6 +42,7 @@ mod private;
 mod quota;
 mod rounds;
 mod snapshots;
+mod tables;
 mod tolerance;
 mod turns;
 
@@ -298,6 +299,11 @@ fn raft_that_found(
     limits: Limits,
     max_raft_state: Option<u64>,
 ) -> Raft {
+    Raft::new(raft_config(id, max_raft_state), log_that_was_found((last, sealed), membership, limits))
+        .expect("valid")
+}
+
+fn log_that_was_found((last, sealed): (u64, usize), membership: &Membership, limits: Limits) -> Restored {
     let bootstrap = Bootstrap {
         cluster: ClusterId([9; 16]),
         voters: membership.voters.clone(),
@@ -306,7 +312,7 @@ fn raft_that_found(
     let entry = bootstrap.entry().expect("encodes");
     let rest = (2..=last).map(|index| Entry::new(Position::new(index, 1), no_op()));
     let mut log: Vec<Entry> = std::iter::once(entry).chain(rest).collect();
-    let restored = Restored {
+    Restored {
         hard_state: HardState { term: Term(1), vote: None },
         snapshot: None,
         membership: membership.clone(),
@@ -317,8 +323,7 @@ fn raft_that_found(
             .collect(),
         tail: log.split_off(sealed),
         sealed_through: Index(sealed as u64),
-    };
-    Raft::new(raft_config(id, max_raft_state), restored).expect("valid")
+    }
 }
 
 pub(super) fn raft_config(id: u64, max_raft_state: Option<u64>) -> Config {

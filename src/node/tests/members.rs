@@ -9,17 +9,23 @@ use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedR
 
 /// A node whose log is empty, and which may begin a cluster of three.
 pub(super) fn empty(id: u64, disk: u8) -> (Replica, Tray) {
-    empty_within(None, Version::V2, id, disk)
+    empty_within(None, Version::V2, (id, disk), |config| config)
 }
 
-fn empty_within(max_raft_state: Option<u64>, max_protocol: Version, id: u64, disk: u8) -> (Replica, Tray) {
+fn empty_within(
+    max_raft_state: Option<u64>,
+    max_protocol: Version,
+    (id, disk): (u64, u8),
+    adjust: fn(ReplicaConfig) -> ReplicaConfig,
+) -> (Replica, Tray) {
     let (mut plan, disk) = (Plan::empty(id).on(disk), DiskId([disk; 16]));
     plan.max_protocol = max_protocol;
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let addresses = membership.voters.iter().map(|id| (*id, address(*id).into())).collect();
     let raft = Config { disk, max_protocol, addresses, ..raft_config(id, max_raft_state) };
     let raft = Raft::new(raft, Restored::default()).expect("valid");
-    let replica = replica_of(&plan, raft, Limits::default(), replica_config(&membership, max_raft_state));
+    let replica =
+        replica_of(&plan, raft, Limits::default(), adjust(replica_config(&membership, max_raft_state)));
     (replica, Tray { disk, ..Tray::default() })
 }
 
@@ -77,9 +83,18 @@ pub(super) fn founded_within(max_raft_state: Option<u64>) -> World {
 
 /// With each node's newest protocol too.
 pub(super) fn founded_with(max_raft_state: Option<u64>, protocols: [Version; 3]) -> World {
+    founded_as(max_raft_state, protocols, |config| config)
+}
+
+/// With other settings for each replica too.
+pub(super) fn founded_as(
+    max_raft_state: Option<u64>,
+    protocols: [Version; 3],
+    adjust: fn(ReplicaConfig) -> ReplicaConfig,
+) -> World {
     let nodes = (1..=3)
         .zip(protocols)
-        .map(|(id, protocol)| empty_within(max_raft_state, protocol, id, id as u8))
+        .map(|(id, protocol)| empty_within(max_raft_state, protocol, (id, id as u8), adjust))
         .collect();
     let mut world = World::still(nodes);
     world.run(100);

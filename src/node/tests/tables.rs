@@ -1,0 +1,378 @@
+//! Replicas whose maps have tables on model disks. The tests run the jobs, or hold them back.
+
+use std::path::Path;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
+use raftmap_storage::snapshot::Reader;
+use raftmap_storage::table::{BlockCache, TableDir};
+
+use super::*;
+use crate::kv::WriteBatch;
+use crate::node::replica::Arrived;
+use crate::node::snapshot::jobs::{self, Target};
+use crate::node::snapshot::tables::whole;
+use crate::node::tables::jobs::{Runner, TableJob};
+use crate::node::tables::sizes::TableSizes;
+use crate::raft::{Append, entry};
+
+const DIR: &str = "/d";
+const MAX_RAFT_STATE: Option<u64> = Some(1 << 20);
+const TREE_BYTES: usize = 4_000;
+/// Longer than half a block, so each value is read by itself.
+const OLD: &str = "the value that each key has in its table";
+/// Keys whose records are in different blocks. Reads of the first find it in the cache.
+const WARM: &str = "k00";
+const COLD: &str = "k15";
+
+/// Only a full tree starts a snapshot, and only superseded records start a merge.
+fn sizes() -> TableSizes {
+    TableSizes {
+        map_bytes: TREE_BYTES as u64,
+        tree_bytes: TREE_BYTES as u64,
+        block_bytes: 64,
+        slack_bytes: 1 << 20,
+        ..TableSizes::for_memory(None)
+    }
+}
+
+struct NoReadAhead;
+
+impl Runner for NoReadAhead {
+    fn is_cancelled(&self) -> bool {
+        false
+    }
+
+    fn read_ahead(&self, _map: &StateMachine, _keys: Vec<Vec<u8>>) {}
+}
+
+/// A world whose maps have 16 keys in one table, and empty trees.
+struct Large {
+    world: World,
+    disks: Vec<(ModelFs, TableDir<ModelFs>)>,
+    leader: usize,
+    session: SessionId,
+    sequence: u64,
+}
+
+impl Large {
+    fn alone(tables: TableSizes) -> Self {
+        let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
+        let raft = Config { max_protocol: Version::V4, ..raft_config(1, MAX_RAFT_STATE) };
+        let raft = Raft::new(raft, log_that_was_found((1, 0), &membership, limits)).expect("valid");
+        let config = ReplicaConfig { tables, ..replica_config(&membership, MAX_RAFT_STATE) };
+        Self::of(World::of(vec![replica_of(&Plan::empty(1).on(0).speaking(1), raft, limits, config)]))
+    }
+
+    fn three() -> Self {
+        let adjust = |config| ReplicaConfig { tables: sizes(), waiting_max: 64, ..config };
+        Self::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust))
+    }
+
+    fn of(mut world: World) -> Self {
+        let disk = |at: usize| {
+            let fs = ModelFs::new(at as u64);
+            fs.create_dir_all(Path::new(DIR)).unwrap();
+            let dir = TableDir::new(fs.clone(), Path::new(DIR), DiskId([1; 16]), BlockCache::new(1 << 20));
+            (fs, dir.with_block_bytes(sizes().block_bytes))
+        };
+        let (disks, leader) = ((0..world.nodes.len()).map(disk).collect(), world.leader());
+        let mut large = Self { session: world.open(leader), world, disks, leader, sequence: 0 };
+        (0..16).for_each(|number| large.write(put(&format!("k{number:02}"), OLD)));
+        large.fill_tree();
+        large.world.run(10);
+        large.work();
+        for (replica, _) in &large.world.nodes {
+            assert_eq!((replica.map().tables().len(), replica.map().tree_bytes()), (1, 0));
+        }
+        let read = large.ask_for(WARM);
+        large.work();
+        assert_eq!(large.answer(read).map(value).as_deref(), Some(OLD));
+        large
+    }
+
+    fn replica(&self, at: usize) -> &Replica {
+        &self.world.nodes[at].0
+    }
+
+    fn ask_to(&mut self, command: Command) -> u64 {
+        self.sequence += 1;
+        let id = RequestId { session: self.session, sequence: self.sequence, acked_below: self.sequence };
+        let request = self.world.ask(self.leader, Ask::Write(Write { id, command }));
+        self.world.settle();
+        request
+    }
+
+    fn ask_for(&mut self, key: &'static str) -> u64 {
+        let request = self.world.ask(self.leader, Ask::Read(Query::Get { key: key.into() }));
+        self.world.settle();
+        request
+    }
+
+    fn answer(&mut self, request: u64) -> Option<Result<Answer, Refusal>> {
+        self.world.answer(self.leader, request)
+    }
+
+    /// A write that ends without any job but the leader's batch.
+    #[track_caller]
+    fn write(&mut self, command: Command) {
+        let request = self.ask_to(command);
+        if let Some(batch) = self.take(self.leader, is_batch) {
+            self.run(self.leader, batch);
+        }
+        self.answer(request).expect("it is answered").expect("it is written");
+    }
+
+    /// A read that ends without any job.
+    #[track_caller]
+    fn read(&mut self, key: &'static str) -> String {
+        let request = self.ask_for(key);
+        value(self.answer(request).expect("it is answered"))
+    }
+
+    /// Writes a key above all others, which needs no lookup.
+    fn fill_tree(&mut self) {
+        self.write(put(&format!("z{:04}", self.sequence), &"x".repeat(TREE_BYTES)));
+    }
+
+    fn take(&mut self, at: usize, is_it: fn(&Job) -> bool) -> Option<Job> {
+        let jobs = &mut self.world.nodes[at].1.jobs;
+        Some(jobs.remove(jobs.iter().position(is_it)?))
+    }
+
+    /// Runs the jobs of all nodes, until there are none.
+    fn work(&mut self) {
+        while let Some((at, job)) = (0..self.disks.len()).find_map(|at| Some((at, self.take(at, |_| true)?)))
+        {
+            self.run(at, job);
+        }
+    }
+
+    fn run(&mut self, at: usize, job: Job) {
+        let ((fs, tables), dir, mut inputs) = (self.disks[at].clone(), Path::new(DIR), Vec::new());
+        match job {
+            Job::WriteSnapshot { image, configuration } => {
+                let target = Target { fs: &fs, dir, cluster: ClusterId([9; 16]), guard: None };
+                jobs::write_own(target, &tables, (image, &configuration), drop, |input| inputs.push(input));
+            }
+            Job::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
+            Job::SendSnapshot { peer, term, snapshot, tables, configuration } => {
+                let own = Reader::open(&fs, dir, &snapshot).unwrap();
+                let sent = whole((&fs, dir), own, tables, || false).unwrap().unwrap();
+                let (from, map) = (member(at).id, jobs::map_of(&sent).unwrap());
+                let arrived = Arrived { from, term, snapshot: *sent.id(), configuration, map };
+                self.world.step(peer.id.0 as usize - 1, Input::SnapshotArrived(arrived.into()));
+                inputs.push(Input::SnapshotSent { peer, result: Ok(snapshot) });
+            }
+            Job::Discard { .. } => {}
+            other => panic!("{other:?}"),
+        }
+        inputs.into_iter().for_each(|input| self.world.step(at, input));
+        self.world.settle();
+    }
+}
+
+fn put(key: &str, value: &str) -> Command {
+    Command::Put { key: key.to_owned().into(), value: value.to_owned().into() }
+}
+
+fn is_batch(job: &Job) -> bool {
+    matches!(job, Job::Tables(TableJob::Apply(_)))
+}
+
+fn is_read(job: &Job) -> bool {
+    matches!(job, Job::Tables(TableJob::Read { .. }))
+}
+
+fn is_merge(job: &Job) -> bool {
+    matches!(job, Job::Tables(TableJob::Merge { .. }))
+}
+
+fn is_snapshot(job: &Job) -> bool {
+    matches!(job, Job::WriteSnapshot { .. })
+}
+
+#[test]
+fn a_cold_read_that_hangs_delays_no_heartbeat_no_commit_and_no_other_read() {
+    let mut large = Large::three();
+    let (leader, states) = (large.leader, |large: &Large| [0, 1, 2].map(|at| large.replica(at).soft_state()));
+    let (before, calls) = (states(&large), large.disks[leader].0.calls());
+    let cold = large.ask_for(COLD);
+    let hanging = large.take(leader, is_read).expect("the value is not in the cache");
+    large.world.run(1_000);
+    assert_eq!(states(&large), before);
+    large.write(put("zz", "new"));
+    assert_eq!([large.read(WARM), large.read("zz")], [OLD, "new"]);
+    assert_eq!(large.disks[leader].0.calls(), calls, "the replica has read no file");
+    let other = large.ask_for("k07");
+    large.work();
+    assert_eq!(large.answer(other).map(value).as_deref(), Some(OLD));
+    assert_eq!(large.answer(cold), None);
+    large.run(leader, hanging);
+    assert_eq!(large.answer(cold).map(value).as_deref(), Some(OLD));
+}
+
+#[test]
+fn a_batch_that_hangs_delays_no_read_on_a_node_that_is_alone() {
+    let mut large = Large::alone(sizes());
+    let write = large.ask_to(put(COLD, "new"));
+    let hanging = large.take(0, is_batch).expect("the key's block is not in the cache");
+    large.world.run(1_000);
+    assert_eq!(large.read(WARM), OLD);
+    let cold = large.ask_for(COLD);
+    large.work();
+    assert_eq!(large.answer(cold).map(value).as_deref(), Some(OLD), "the write is not acknowledged yet");
+    assert_eq!(large.answer(write), None);
+    large.run(0, hanging);
+    assert!(matches!(large.answer(write), Some(Ok(Answer::Written { .. }))));
+    assert_eq!(large.read(COLD), "new");
+}
+
+#[test]
+fn a_leader_whose_batch_hangs_steps_down_after_a_while() {
+    let mut large = Large::three();
+    let (old, write) = (large.leader, large.ask_to(put(COLD, "new")));
+    let hanging = large.take(old, is_batch).expect("the key's block is not in the cache");
+    // Followers have applied the write, and may have shown it.
+    let read = large.ask_for(WARM);
+    let pass = |large: &mut Large, ticks| {
+        for _ in 0..ticks {
+            large.world.run(1);
+            large.work();
+        }
+    };
+    let before = large.replica(old).soft_state();
+    pass(&mut large, 150);
+    assert_eq!(large.replica(old).soft_state(), before, "three election timeouts are no reason");
+    assert_eq!(large.answer(read), None);
+    pass(&mut large, 600);
+    assert_eq!(large.answer(write), Some(Err(Refusal::Lost)));
+    assert!(matches!(large.answer(read), Some(Err(Refusal::NotLeader { .. }))));
+    large.leader = large.world.leader();
+    assert_ne!(large.leader, old);
+    assert_eq!(large.read(COLD), "new");
+    large.run(old, hanging);
+    assert_eq!(
+        large.replica(old).map().digest().unwrap(),
+        large.replica(large.leader).map().digest().unwrap()
+    );
+}
+
+#[test]
+fn a_batch_that_fails_changes_nothing_and_is_tried_again() {
+    let mut large = Large::alone(sizes());
+    let before = large.replica(0).map().digest().unwrap();
+    let write = large.ask_to(Command::Append { key: COLD.into(), value: "!".into() });
+    let batch = large.take(0, is_batch).expect("the value is not in the cache");
+    large.disks[0].0.fail(Fault { on: Some(Op::ReadAt), after: 0, effect: Effect::Eio, lasting: false });
+    large.run(0, batch);
+    assert_eq!((large.answer(write), large.replica(0).map().digest().unwrap()), (None, before));
+    assert!(large.take(0, is_batch).is_none(), "a disk that fails is given a pause");
+    large.world.run(10);
+    large.work();
+    assert!(matches!(large.answer(write), Some(Ok(Answer::Written { .. }))));
+    assert_eq!(large.read(COLD), format!("{OLD}!"));
+}
+
+#[test]
+fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
+    let mut large = Large::alone(TableSizes { tables: 2, ..sizes() });
+    large.fill_tree();
+    let snapshot = large.take(0, is_snapshot).expect("the tree is full");
+    large.world.stuck = vec![0];
+    large.run(0, snapshot);
+    // The result of a sweep makes the replica look at its tables again.
+    large.world.step(0, Input::Tables(crate::node::tables::jobs::TableEvent::Swept(None)));
+    assert_eq!(large.replica(0).map().tables().len(), 2);
+    assert!(large.take(0, is_merge).is_none());
+    large.world.stuck.clear();
+    large.world.settle();
+    let merge = large.take(0, is_merge).expect("there are as many tables as there may be");
+    large.run(0, merge);
+    large.work();
+    let [merged] = large.replica(0).map().tables() else { panic!("the tables were not merged") };
+    assert_eq!(large.disks[0].1.list().unwrap(), [merged.name()]);
+}
+
+#[test]
+fn a_snapshot_overtakes_a_batch_that_is_out() {
+    let mut large = Large::three();
+    let (leader, follower) = (large.leader, (large.leader + 1) % 3);
+    large.write(put(COLD, "early"));
+    large.world.run(10);
+    let overtaken = large.take(follower, is_batch).expect("the key's block is not in the cache");
+    large.world.cut = vec![follower];
+    large.write(put(COLD, "late"));
+    large.fill_tree();
+    large.work();
+    large.world.cut.clear();
+    for _ in 0..50 {
+        large.world.run(1);
+        large.work();
+    }
+    let digest = |large: &Large, at| large.replica(at).map().digest().unwrap();
+    assert_eq!(digest(&large, follower), digest(&large, leader));
+    large.write(put("zz", "after the snapshot"));
+    large.world.run(10);
+    large.run(follower, overtaken);
+    large.work();
+    assert_eq!(digest(&large, follower), digest(&large, leader));
+}
+
+#[test]
+fn a_node_that_stops_answers_the_reads_that_are_out_and_those_that_wait_for_a_reader() {
+    let mut large = Large::alone(TableSizes { readers: 1, ..sizes() });
+    let reads = [large.ask_for(COLD), large.ask_for("k07")];
+    let out = large.take(0, is_read).expect("the value is not in the cache");
+    assert!(large.take(0, is_read).is_none(), "there is one reader");
+    large.world.step(0, Input::Stop);
+    assert_eq!(reads.map(|read| large.answer(read)), [const { Some(Err(Refusal::Stopping)) }; 2]);
+    large.run(0, out);
+    assert_eq!(large.world.nodes[0].1.replies, []);
+}
+
+#[test]
+fn at_most_sixteen_appends_share_a_span() {
+    let mut large = Large::three();
+    let appends = vec![Command::Append { key: COLD.into(), value: "!".into() }; 40];
+    let first = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: 1 };
+    large.world.ask(large.leader, Ask::WriteBatch(WriteBatch::of(first, &appends).expect("not empty")));
+    let sent = &large.world.nodes[large.leader].1.sent;
+    let entries = sent.iter().filter(|it| it.to == sent[0].to).flat_map(|it| match &it.message.body {
+        Body::Append(Append { entries, .. }) => entries.as_slice(),
+        _ => &[],
+    });
+    assert_eq!(entries.map(|it| entry::span(&it.payload)).collect::<Vec<_>>(), [16, 16, 8]);
+}
+
+/// After how many of these commands a snapshot begins.
+fn snapshot_after(sizes: TableSizes, commands: impl IntoIterator<Item = Command>) -> Option<usize> {
+    let mut large = Large::alone(sizes);
+    let begins = |command| {
+        large.write(command);
+        large.take(0, is_snapshot).is_some()
+    };
+    commands.into_iter().position(begins).map(|at| at + 1)
+}
+
+#[test]
+fn a_snapshot_is_due_early_for_a_full_tree_many_lookups_a_shrunk_map_or_a_long_log() {
+    let quarter = "x".repeat(TREE_BYTES / 4);
+    let new_keys = (0..8).map(|number| put(&format!("zz{number}"), &quarter));
+    assert_eq!(snapshot_after(sizes(), new_keys), Some(4));
+
+    let one_key = || vec![put("zz", &quarter); 8];
+    assert_eq!(snapshot_after(sizes(), one_key()), None);
+    assert_eq!(snapshot_after(TableSizes { log_bytes: 8_000, ..sizes() }, one_key()), Some(6));
+
+    let overwrites = || (0..16).map(|number| put(&format!("k{number:02}"), OLD));
+    assert_eq!(snapshot_after(sizes(), overwrites()), None);
+    assert_eq!(snapshot_after(TableSizes { lookups: 12, ..sizes() }, overwrites()), Some(12));
+    let early = snapshot_after(TableSizes { lookups: 1, ..sizes() }, overwrites());
+    assert!(early.is_some_and(|writes| writes > 1), "the log is shorter than the snapshot file: {early:?}");
+
+    // Each has 55 of the map's 4,897 bytes.
+    let deletes = || (0..16).map(|number| Command::Delete { key: format!("k{number:02}").into() });
+    assert_eq!(snapshot_after(sizes(), deletes()), None);
+    assert_eq!(snapshot_after(TableSizes { slack_bytes: 0, ..sizes() }, deletes()), Some(12));
+}
