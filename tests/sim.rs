@@ -45,6 +45,8 @@ const ENOUGH: u64 = 200;
 const OPERATORS: u64 = 80;
 /// The same for worlds with restores on every machine, and trials.
 const RESTORES: u64 = 16;
+/// The same for worlds with tables.
+const TABLES: u64 = 12;
 
 #[test]
 fn random_worlds() {
@@ -89,6 +91,33 @@ fn worlds_with_batched_transactions() {
         "a transaction ended a span below cluster version 4",
     ];
     assert!(tally.worlds < 4 || tally.missed(usual.into_iter()).next().is_none());
+}
+
+/// Maps outgrow memory, on some members or on all, and the jobs on their tables end late or fail.
+#[test]
+fn worlds_with_tables() {
+    let tally = seeds("worlds_with_tables", TABLES, |nth| Setup::draw(Setup::nth_with_tables(nth)));
+    tally.print();
+    let usual = [
+        "a batch of entries failed to read a table",
+        "a batch of entries went to a job",
+        "a cold read waited for a reader",
+        "a job on the tables outlasted an election timeout",
+        "a job on the tables overtook another",
+        "a map moved to tables",
+        "a node died in a merge or a sweep",
+        "a node started on its tables",
+        "a query went to a reader",
+        "a scan jumped over removed pairs",
+        "a snapshot for a member was written from tables",
+        "a snapshot was loaded into a table",
+        "a table was unlinked",
+        "entries waited for a table to be written",
+        "tables were merged",
+        "tables were read as a power cut would leave them",
+    ];
+    let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
+    assert!(tally.worlds < TABLES || missed.is_empty(), "never met: {missed:?}");
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use raftmap::cluster::StopReason;
 use raftmap::node::replica::Input;
+use raftmap::node::tables::sizes::TableSizes;
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::raft::membership::request::{AdminRequest, WantedRole};
 use raftmap::raft::{AppendOutcome, Body, Message, RoleKind, Start, Status};
@@ -17,6 +18,7 @@ use raftmap_sim::life::Crash;
 use raftmap_sim::net::{Bad, End as NetEnd};
 use raftmap_sim::seeds::seeds;
 use raftmap_sim::setup::{Faults, Setup, Speaks, WAKEUP};
+use raftmap_sim::tables::JobFaults;
 use raftmap_sim::world::{Event, World};
 
 const SEEDS: std::ops::Range<u64> = 0..2;
@@ -729,5 +731,31 @@ fn a_second_machine_of_an_id_comes_in_once_the_first_is_exchanged() {
     world.calm_down();
     world.live();
     assert!(votes(&world));
+    world.to_the_end();
+}
+
+/// No member has a block cache, so every read of a key in a table is a cold one.
+#[test]
+fn a_leader_whose_cold_read_hangs_keeps_its_term_and_answers_other_calls() {
+    let mut setup = Setup { speaks: Speaks::Second, third_from: 0, fourth_from: 0, ..three(0) };
+    (setup.tables, setup.max_raft_state) = (Some(JobFaults::default()), Some(16_000));
+    (setup.safety, setup.load.keys, setup.load.reads) = (Duration::from_secs(12), 16, 500);
+    let (map_bytes, tree_bytes, cache_bytes, block_bytes) = (300, 1_000, 0, 64);
+    setup.sizes.tables = TableSizes { map_bytes, tree_bytes, cache_bytes, block_bytes, ..setup.sizes.tables };
+    let mut world = World::new(setup);
+    world.nodes.iter_mut().for_each(|node| node.table_dice = None);
+    run(&mut world, Duration::from_secs(3));
+    let leader = world.leader().expect("a leader");
+    world.nodes[leader].life.as_mut().expect("it runs").table_jobs.reads_to_hang = 1;
+    let hanging = |world: &World| world.nodes[leader].life.as_ref().expect("it runs").table_jobs.hanging();
+    step_until(&mut world, |world| hanging(world) == 1);
+    let cold_reads = |world: &World| world.trace.marks["a query went to a reader"];
+    let (term, done, reads) = (world.watch.max_term, world.done, cold_reads(&world));
+    // Longer than a leader bears a disk that hangs.
+    run_for(&mut world, Duration::from_secs(6));
+    assert_eq!((world.leader(), world.watch.max_term, hanging(&world)), (Some(leader), term, 1));
+    let (done, reads) = (world.done - done, cold_reads(&world) - reads);
+    assert!(done > 200 && reads > 20, "{done} calls, {reads} cold reads");
+    world.end_hanging_reads(leader);
     world.to_the_end();
 }

@@ -190,9 +190,11 @@ fn commits_that_are_none() {
 fn snapshots_and_bytes_that_should_not_be() {
     let (mut nodes, mut watch) = (nodes(), Watch::default());
     let snapshot = |digest| SnapshotId { position: Position::new(5, 1), length: 9, digest: [digest; 32] };
-    assert_eq!(watch.snapshot(NodeId(1), snapshot(1)), Ok(()));
-    assert_eq!(watch.snapshot(NodeId(2), snapshot(1)), Ok(()));
-    assert!(watch.snapshot(NodeId(3), snapshot(2)).is_err());
+    assert_eq!(watch.snapshot(NodeId(1), snapshot(1), false), Ok(()));
+    assert_eq!(watch.snapshot(NodeId(2), snapshot(1), false), Ok(()));
+    assert!(watch.snapshot(NodeId(3), snapshot(2), false).is_err());
+    assert_eq!(watch.snapshot(NodeId(4), snapshot(3), true), Ok(()), "its pairs are in tables");
+    assert!(watch.snapshot(NodeId(5), snapshot(4), true).is_err());
     nodes[0].config.max_raft_state = Some(1_000);
     assert_eq!(watch.bytes(&nodes[0], 2_000), Ok(()));
     assert!(watch.bytes(&nodes[0], 3_000).is_err());

@@ -123,10 +123,11 @@ impl TableJob {
 }
 
 /// Whether the disk has failed, or a table is damaged. A damaged table is never skipped: older values would return.
-pub(in crate::node) fn stops_node(error: &SnapshotError) -> bool {
+pub fn stops_node(error: &SnapshotError) -> bool {
     error.is_final() || matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
 }
 
-pub(in crate::node) fn stop_reason(error: &dyn std::error::Error) -> StopReason {
+/// Why the node stops after such an error.
+pub fn stop_reason(error: &dyn std::error::Error) -> StopReason {
     StopReason::Storage(chain(error))
 }

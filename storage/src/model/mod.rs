@@ -223,6 +223,15 @@ impl ModelFs {
         self.fail(Fault { on: None, after, effect, lasting: false });
     }
 
+    /// Runs `work` with these faults in place of the scheduled ones, which count none of its calls.
+    pub fn with_faults<T>(&self, faults: impl IntoIterator<Item = Fault>, work: impl FnOnce() -> T) -> T {
+        let scheduled = std::mem::take(&mut self.state().plan);
+        faults.into_iter().for_each(|fault| self.fail(fault));
+        let result = work();
+        self.state().plan = scheduled;
+        result
+    }
+
     /// Cancels all scheduled faults.
     pub fn heal(&self) {
         self.state().plan.clear();

@@ -3,18 +3,20 @@
 
 use std::time::Duration;
 
+use raftmap::kv::Image;
 use raftmap::node::log::evicted::ReadJob;
 use raftmap::node::replica::{Durable, Input, Job};
-use raftmap::node::snapshot::jobs;
+use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::Recovered;
 use raftmap::storage::model::Cut;
+use raftmap::storage::snapshot::SnapshotError;
 use raftmap::storage::types::frame_len;
 use raftmap::wire::client::{Answer, Response};
 
 use crate::atlas::Harm;
 use crate::damage::is_segment;
-use crate::node::CLUSTER;
 use crate::shadow::Log;
+use crate::table_jobs::{is_on_tables, with_fault};
 use crate::world::{Inner, World};
 
 /// Every so many batches, or more, what is durable is compared with the disk. Recovery does so after each
@@ -91,14 +93,14 @@ impl World {
         }
     }
 
-    fn disk_time(&mut self, at: usize) -> Duration {
+    pub(crate) fn disk_time(&mut self, at: usize) -> Duration {
         let node = &self.nodes[at];
         node.sync * node.slowness * self.latencies.between(500, 1_500) as u32 / 1_000
     }
 
     /// So many times as long as a sync, but for disks that are slow enough already: nothing is to outlast a
     /// world's end.
-    fn lengthy(&mut self, at: usize, times: u32) -> Duration {
+    pub(crate) fn lengthy(&mut self, at: usize, times: u32) -> Duration {
         let time = self.disk_time(at);
         time.max((time * times).min(Duration::from_secs(1)))
     }
@@ -234,6 +236,7 @@ impl World {
                     self.begin_errand(at)
                 };
             }
+            job if is_on_tables(&job) => return self.start_table_job(at, job),
             job => job,
         };
         let writes = matches!(job, Job::WriteSnapshot { .. });
@@ -264,7 +267,7 @@ impl World {
     }
 
     fn begin_job(&mut self, at: usize) {
-        let time = self.disk_time(at) * 4;
+        let time = self.disk_time(at) * 4 + self.lateness();
         if let Some(life) = &mut self.nodes[at].life {
             life.calls.job = self.now;
         }
@@ -280,37 +283,60 @@ impl World {
         if !life.jobs.is_empty() {
             self.begin_job(at);
         }
-        let node = &self.nodes[at];
+        self.run_job(at, job);
+    }
+
+    pub(crate) fn run_job(&mut self, at: usize, job: Job) {
         match job {
-            Job::WriteSnapshot { image, configuration } => {
-                let result = jobs::write(&node.disk, node.dir(), CLUSTER, &image, &configuration, None);
-                match &result {
-                    Ok(_) if !self.setup.watched => {}
-                    Ok(snapshot) => {
-                        let checked = self.watch.snapshot(node.id(), *snapshot);
-                        self.must(checked);
-                        let checked =
-                            self.watch.digest(node.id(), image.applied().index, image.digest().unwrap());
-                        self.must(checked);
-                    }
-                    Err(error) => {
-                        assert!(node.excuse.is_given(), "{}: {error}", node.id());
-                        self.trace.sometimes("a snapshot could not be written");
-                    }
-                }
-                self.push(at, jobs::written(result));
-            }
+            Job::WriteSnapshot { image, configuration } => self.write_snapshot(at, image, &configuration),
             Job::Discard { map } => drop(map),
-            Job::ReadEvicted(_) => unreachable!("it has a thread of its own"),
-            Job::Tables(_) => unreachable!("no map here outgrows its memory"),
+            Job::ReadEvicted(_) | Job::Tables(_) => unreachable!("it has a thread of its own"),
             Job::HoldImage { .. } | Job::GivePart { .. } => unreachable!("no client here takes backups"),
-            Job::SendSnapshot { peer, term, snapshot, configuration, .. } => {
-                self.send_snapshot(at, peer, term, snapshot, configuration.membership());
+            Job::SendSnapshot { peer, term, snapshot, tables, configuration } => {
+                self.send_snapshot(at, peer, term, (snapshot, tables), configuration.membership());
             }
             Job::Digest { client, id, image } => {
-                let answer =
-                    Answer::Digest { applied: image.applied().index, digest: image.digest().unwrap() };
+                let digest = self.nodes[at].inspect(|| image.digest()).unwrap();
+                let answer = Answer::Digest { applied: image.applied().index, digest };
                 self.reply(at, client, Response { id, body: Ok(answer) });
+            }
+        }
+    }
+
+    fn write_snapshot(&mut self, at: usize, image: Image, configuration: &Configuration) {
+        let (fault, node) = (self.draw_job_fault(true), &self.nodes[at]);
+        let (id, Some(life)) = (node.id(), &node.life) else { return };
+        let (index, has_tables) = (image.applied().index, image.has_tables());
+        // An image whose table was written at an earlier try has let go of its pairs.
+        let has_pairs = !has_tables || image.frozen().is_some();
+        let digest = (self.setup.watched && has_pairs).then(|| node.inspect(|| image.digest()).unwrap());
+        let inputs =
+            with_fault(&node.disk, fault, || life.table_jobs.write_snapshot(node, image, configuration));
+        for input in inputs {
+            let is_excused = self.nodes[at].excuse.is_given();
+            match &input {
+                Input::SnapshotWritten(Ok(snapshot)) if self.setup.watched => {
+                    let checked = self.watch.snapshot(id, *snapshot, has_tables);
+                    let checked =
+                        checked.and_then(|()| digest.map_or(Ok(()), |it| self.watch.digest(id, index, it)));
+                    self.must(checked);
+                }
+                Input::SnapshotWritten(Err(error)) if fault.is_some() => {
+                    self.nodes[at].was_full |= matches!(error, SnapshotError::NoSpace { .. });
+                    self.trace.sometimes("a snapshot could not be written");
+                }
+                Input::SnapshotWritten(Err(_)) | Input::Failed(_) => {
+                    assert!(is_excused, "{id}: {input:?}");
+                    self.trace.sometimes("a snapshot could not be written");
+                }
+                _ => {}
+            }
+            // The replica runs between a table and its snapshot file.
+            if has_tables && matches!(input, Input::SnapshotWritten(_)) {
+                let time = self.disk_time(at) * 2;
+                self.report_later(at, time, input);
+            } else {
+                self.push(at, input);
             }
         }
     }

@@ -245,6 +245,7 @@ impl World {
             if held != Default::default() || busy {
                 return Err(format!("node {} still holds {held:?}, or has work: {busy}", node.id()));
             }
+            node.tables_have_settled()?;
             if life.replica.status().no_space {
                 return Err(format!("node {} calls its disk full, and it has room", node.id()));
             }
@@ -277,9 +278,8 @@ impl World {
             }
             let node = &self.nodes[at];
             let Some(life) = &node.life else { panic!("node {} does not run at the end", node.id()) };
-            let (applied, digest) =
-                (life.replica.map().applied_index(), life.replica.map().digest().unwrap());
-            self.model.iter().for_each(|model| model.check(life.replica.map()));
+            let (applied, digest) = (life.replica.map().applied_index(), node.digest(life.replica.map()));
+            self.model.iter().for_each(|model| model.check(&life.replica.map().blocking()));
             self.must(self.keeps_little(at));
             let checked = self.watch.digest(node.id(), applied, digest);
             self.must(checked);
@@ -289,6 +289,9 @@ impl World {
             let recovered = self.must(self.nodes[at].look(&disk));
             let checked = self.nodes[at].shadow.reborn(&recovered);
             self.must(checked);
+            if self.setup.tables.is_some() {
+                self.check_cover(at);
+            }
         }
         let newest = self
             .healthy()
@@ -306,6 +309,7 @@ impl World {
     /// The map itself is the last to answer.
     fn read_all(&mut self) {
         let map = self.healthy().find_map(|node| node.life.as_ref()).expect("somebody runs").replica.map();
+        let map = map.blocking();
         let keys: BTreeSet<&String> = self.history.iter().map(|call| &call.key).collect();
         let read = |key: &String| {
             let found = map.get(key.as_bytes()).unwrap()?;
@@ -351,7 +355,7 @@ impl World {
         // A segment's header takes a quarter of the smallest ones.
         let segment = self.setup.sizes.log.segment_bytes;
         let segments = (2 * bound).div_ceil(segment - SEGMENT_HEADER) + SEGMENTS_LEFT;
-        let most = segments * segment + SNAPSHOTS_LEFT * snapshot;
+        let most = segments * segment + SNAPSHOTS_LEFT * snapshot + node.table_bytes();
         let used = node.disk.used();
         if used <= most {
             return Ok(());

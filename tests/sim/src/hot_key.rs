@@ -63,6 +63,7 @@ impl Setup {
                 && setup.packs.is_none()
                 && setup.speaks == Speaks::Second
                 && setup.operator.is_none()
+                && setup.tables.is_none()
         };
         let mut setup = (64 * seed..).map(Self::draw).find(has_recipes).expect("some worlds have them");
         setup.hot_key = Some(calm);

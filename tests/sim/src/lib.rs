@@ -52,6 +52,8 @@ pub mod shrink;
 mod snapshot_reader;
 pub mod soak;
 pub mod speed;
+pub mod table_jobs;
+pub mod tables;
 pub mod tally;
 pub mod tap;
 pub mod total;

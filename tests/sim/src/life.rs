@@ -4,14 +4,14 @@
 use std::time::Duration;
 
 use raftmap::node::replica::Job;
-use raftmap::node::snapshot::jobs;
 use raftmap::storage::StoreError;
 use raftmap::storage::model::{Cut, Effect, ModelFs, Op, Step};
+use raftmap::storage::snapshot::file_name;
 
 use crate::atlas::Harm;
 use crate::damage::files;
 use crate::meetings::BEGAN_ANEW;
-use crate::node::CLUSTER;
+use crate::tables;
 use crate::world::{Event, World};
 
 /// What a dying node was doing.
@@ -20,6 +20,7 @@ enum Midst {
     Sync,
     Chore,
     Snapshot,
+    Tables,
 }
 
 /// How a process ends.
@@ -111,7 +112,11 @@ impl World {
     /// A map that came from a snapshot is the one that anybody had there.
     fn restored(&mut self, at: usize) {
         let Some(life) = &self.nodes[at].life else { return };
-        let (applied, digest) = (life.replica.map().applied_index(), life.replica.map().digest().unwrap());
+        let (applied, digest) =
+            (life.replica.map().applied_index(), self.nodes[at].digest(life.replica.map()));
+        if life.replica.map().has_tables() {
+            self.trace.sometimes("a node started on its tables");
+        }
         if applied.0 > 0 {
             let checked = self.watch.digest(self.nodes[at].id(), applied, digest);
             self.must(checked);
@@ -205,19 +210,25 @@ impl World {
         midst.extend(life.writer.chore.is_some().then_some(Midst::Chore));
         let job = life.jobs.pop_front();
         midst.extend(matches!(job, Some(Job::WriteSnapshot { .. })).then_some(Midst::Snapshot));
+        midst.extend(life.table_jobs.is_changing_files().then_some(Midst::Tables));
         if midst.is_empty() || self.disks.below(4) == 0 {
             self.fall(at, after(&disk, crash), disk.kill(), crash);
         } else {
             disk.keep_photos();
             disk.keep_trace();
+            let mut flushed = None;
             match (self.disks.pick(&midst), job) {
                 (Midst::Sync, _) => {
                     let _unheard = life.writer.sync(Duration::ZERO);
                 }
                 (Midst::Snapshot, Some(Job::WriteSnapshot { image, configuration })) => {
-                    let dir = self.nodes[at].dir().to_path_buf();
-                    let _unheard = jobs::write(&disk, &dir, CLUSTER, &image, &configuration, None);
+                    flushed = image.frozen().map(|frozen| (frozen.name(), image.applied()));
+                    let _unheard = life.table_jobs.write_snapshot(&self.nodes[at], image, &configuration);
                     self.trace.sometimes("a node died writing a snapshot");
+                }
+                (Midst::Tables, _) => {
+                    life.table_jobs.change_files();
+                    self.trace.sometimes("a node died in a merge or a sweep");
                 }
                 (Midst::Chore | Midst::Snapshot, _) => {
                     life.writer.run_chore();
@@ -226,6 +237,13 @@ impl World {
             }
             self.trace.sometimes("a node died in the midst of writing");
             self.leave_photo(at, &disk, crash);
+            let node = &self.nodes[at];
+            if let Some((table, position)) = flushed
+                && tables::names(&node.disk).contains(&table)
+                && !node.disk.files().contains(&node.dir().join(file_name(position)))
+            {
+                self.trace.sometimes("a node died between a table and its snapshot file");
+            }
         }
         drop(life);
         self.lose_clients(at);

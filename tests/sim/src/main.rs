@@ -22,8 +22,8 @@ use raftmap_sim::{soak, speed};
 static HEAP: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 const USAGE: &str = "\
-raftmap-sim soak --tally FILE [--hours H] [--from SEED] [--threads N]
-    worlds of random seeds, added to the tally in FILE; 1 hour, from seed 1000000, on 2 threads
+raftmap-sim soak --tally FILE [--hours H] [--from SEED] [--step N] [--threads N]
+    worlds of random seeds, added to the tally in FILE; 1 hour, from seed 1000000 in steps of 1, on 2 threads
 raftmap-sim replay --seed N [--without KIND,...] [--skip NUMBER,...]
                    [--nodes N] [--clients N] [--keys N] [--until MS] [--sabotage NAME] [--history FILE]
     the world of one seed, all of it or with less in it; FILE has what clients saw, for `raftmap check`
@@ -64,12 +64,13 @@ fn run(words: &[String]) -> Result<ExitCode, String> {
 fn soak(mut options: Options<'_>) -> Result<ExitCode, String> {
     let file = PathBuf::from(options.text("--tally").ok_or("a run needs --tally FILE")?);
     let from = options.value("--from")?.unwrap_or(1_000_000);
+    let step = options.value("--step")?.unwrap_or(1);
     let threads = options.value("--threads")?.unwrap_or(2);
     let hours = options.hours(1.0)?;
     options.end()?;
     // Failures are in the tally; each would be printed as it happens otherwise.
     std::panic::set_hook(Box::new(|_| ()));
-    let tally = soak::run(&file, from, hours, threads)?;
+    let tally = soak::run(&file, (from, step), hours, threads)?;
     tally.print();
     let red = tally.faults_found();
     red.iter().for_each(|why| println!("RED: {why}"));

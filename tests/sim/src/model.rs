@@ -21,8 +21,6 @@ mod naive;
 /// What an entry came to.
 #[derive(Debug)]
 pub struct Applied {
-    /// When it was first seen committed.
-    pub at: Duration,
     pub outcome: Option<Outcome>,
     /// The keys that it changed, and what they hold behind it.
     pub changes: BTreeMap<Bytes, Option<Versioned>>,
@@ -36,6 +34,8 @@ pub struct Model {
     written: BTreeMap<(u64, Mark), Proposal>,
     /// From index 1 on.
     log: Vec<Applied>,
+    /// From index 1 on: since when a linearizable read must see each entry.
+    due: Vec<Duration>,
     /// The entries that changed each key.
     changed: BTreeMap<Bytes, Vec<u64>>,
     /// The keys that are there.
@@ -50,6 +50,7 @@ impl Model {
             limits,
             written,
             log: Vec::new(),
+            due: Vec::new(),
             changed,
             present: Vec::new(),
         }
@@ -62,7 +63,7 @@ impl Model {
         }
     }
 
-    pub fn catch_up(&mut self, at: Duration, committed: &[Mark]) {
+    pub fn catch_up(&mut self, committed: &[Mark]) {
         for mark in &committed[self.log.len()..] {
             let index = self.index() + 1;
             let outcome = self
@@ -72,7 +73,7 @@ impl Model {
             self.naive.index = index;
             let changes = self.changes(index);
             changes.keys().for_each(|key| self.changed.entry(key.clone()).or_default().push(index));
-            self.log.push(Applied { at, outcome, changes });
+            self.log.push(Applied { outcome, changes });
         }
     }
 
@@ -113,9 +114,14 @@ impl Model {
         within.filter_map(|key| Some((key, self.get(key, index)?))).collect()
     }
 
-    /// The last entry that was committed before then.
+    /// From now on, a linearizable read must see the entries up to `index`.
+    pub fn make_due(&mut self, now: Duration, index: u64) {
+        self.due.resize(self.due.len().max(index as usize), now);
+    }
+
+    /// The last entry that was due before then.
     pub fn index_at(&self, time: Duration) -> u64 {
-        self.log.partition_point(|applied| applied.at < time) as u64
+        self.due.partition_point(|since| *since < time) as u64
     }
 
     /// The map holds what the model does.

@@ -40,6 +40,7 @@ use crate::mishaps::Mishaps;
 use crate::operator::{Run, Volume};
 use crate::setup::place;
 use crate::shadow::{Log, Shadow};
+use crate::table_jobs::TableJobs;
 use crate::writer::Writer;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -59,6 +60,8 @@ pub struct Node {
     pub inbox: Bounds,
     /// Draws the bound of its log anew for each life, none above that of `config`.
     pub rebound: Option<Dice>,
+    /// Draws the bounds of its tables: for its first life, and anew for some of the later ones.
+    pub table_dice: Option<Dice>,
     /// Thousandths of true time.
     pub clock: u64,
     /// Usual time of a sync.
@@ -136,6 +139,9 @@ pub struct Node {
     pub leap: Option<Leap>,
 }
 
+/// See [`Life::terms_led`].
+pub type Confirmations = (BTreeMap<Incarnation, (Term, Duration)>, Vec<Arc<Configuration>>);
+
 /// One run of the process.
 pub struct Life {
     pub born: Duration,
@@ -156,6 +162,7 @@ pub struct Life {
     pub jobs: VecDeque<Job>,
     /// For the thread that reads older entries.
     pub read_jobs: VecDeque<ReadJob>,
+    pub table_jobs: TableJobs,
     pub arrivals: Arrivals<ModelFs>,
     /// What happened while the process was stopped, for when it goes on.
     pub paused: Option<Vec<crate::world::Event>>,
@@ -165,6 +172,8 @@ pub struct Life {
     pub configurations: Vec<Arc<Configuration>>,
     /// When each round of confirmations began that it asked for, the newest of them.
     pub rounds: BTreeMap<(Term, u64), Duration>,
+    /// With tables: `confirmed` and `configurations` at the end of each term that it led.
+    pub terms_led: BTreeMap<Term, Confirmations>,
     /// The latest batch after which the disk was looked at.
     pub looked: u64,
     /// The latest term that it led.
@@ -342,6 +351,7 @@ impl Node {
             lives: 0,
             inbox: Bounds::default(),
             rebound: None,
+            table_dice: None,
             clock,
             sync,
             slowness: 1,
@@ -476,6 +486,11 @@ impl Node {
             let lower = |bound: u64| (bound >> dice.pick(&[0, 2, 6])).max(MAX_RAFT_STATE_MIN);
             config.max_raft_state = config.max_raft_state.map(lower);
         }
+        if let Some(dice) = &mut self.table_dice
+            && (self.lives == 0 || dice.below(4) == 0)
+        {
+            self.sizes.tables = crate::tables::draw_sizes(dice);
+        }
         let opened = open::open_sized(&self.disk, &self.options(config), CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| raftmap_error(&error))?;
         self.lives += 1;
@@ -499,11 +514,14 @@ impl Node {
             woken: false,
             jobs: VecDeque::new(),
             read_jobs: VecDeque::new(),
-            arrivals: Arrivals::new(self.disk.clone(), self.config.dir.clone(), CLUSTER),
+            arrivals: Arrivals::new(self.disk.clone(), self.config.dir.clone(), CLUSTER)
+                .with_tables(opened.tables.clone(), opened.table_sizes.map_bytes),
+            table_jobs: TableJobs::new(opened.tables),
             paused: None,
             confirmed: BTreeMap::new(),
             configurations: Vec::new(),
             rounds: BTreeMap::new(),
+            terms_led: BTreeMap::new(),
             led: Term(0),
             meetings: Meetings::default(),
             probes: Vec::new(),

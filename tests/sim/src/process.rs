@@ -10,7 +10,7 @@ use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::replica::{Advanced, ClientId, Durable, Input, automatic_quota};
 use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regression, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
-use raftmap::storage::types::{Batch, DiskId};
+use raftmap::storage::types::{Batch, DiskId, Term};
 use raftmap::wire::client::{Answer, Ask, Response, encode_response};
 use raftmap::wire::pack;
 use raftmap::wire::peer;
@@ -45,6 +45,7 @@ impl World {
             Inner::Alarm => self.alarm(at),
             Inner::Job => self.job(at),
             Inner::ReadJob => self.read_job(at),
+            Inner::TableJob(number) => self.table_job(at, number),
             Inner::Call => self.call_others(at),
         }
     }
@@ -107,6 +108,9 @@ impl World {
         (tray.files, tray.lent) = (Some(life.files.clone()), life.lent.take());
         // When the faults are over, the members get more memory.
         tray.memory = self.setup.memory.filter(|_| self.calm.is_none());
+        if self.setup.tables.is_some() {
+            node.disk.keep_trace();
+        }
         let ticks =
             life.ticker.step(clock, life.inbox.drain().unwrap_or_default(), &mut life.replica, &mut tray);
         let advanced = life.replica.advance(clock, &mut tray);
@@ -118,6 +122,10 @@ impl World {
             self.trace.sometimes("a follower synced a batch on the spot");
         }
         (tray.files, life.lent) = (None, tray.lent.take());
+        if self.setup.tables.is_some() {
+            self.has_quota_by_disk |= life.replica.raft().configuration().named().count() == 1;
+            node.check_replica_left_tables_alone();
+        }
         let number = self.nodes[at].lives;
         self.effects(at, &mut tray);
         self.tray = tray;
@@ -157,7 +165,16 @@ impl World {
         let committed = self.watch.moved(&self.nodes, at);
         let committed = self.must(committed);
         if let Some(model) = &mut self.model {
-            model.catch_up(self.now, self.watch.committed());
+            model.catch_up(self.watch.committed());
+            // An entry is due once it is committed. But one that a node alone has yet to apply from its tables, nobody has seen.
+            let due = match self.nodes[at].life.as_ref().filter(|_| self.setup.tables.is_some()) {
+                Some(Life { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
+                    replica.map().applied_index().0
+                }
+                Some(_) => committed.0,
+                None => model.index(),
+            };
+            model.make_due(self.now, due);
         }
         let id = self.nodes[at].id();
         let Some(life) = &mut self.nodes[at].life else { return };
@@ -177,7 +194,8 @@ impl World {
         }
         if applied > life.applied {
             life.applied = applied;
-            if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| self.calm.is_none()) {
+            let is_limited = self.calm.is_none() && !self.has_quota_by_disk;
+            if let Some(quota) = self.setup.memory.map(automatic_quota).filter(|_| is_limited) {
                 let used = life.replica.map().footprint();
                 assert!(used <= quota + quota / 8, "the map has outgrown its quota: {used} of {quota} bytes");
             }
@@ -186,7 +204,8 @@ impl World {
             let size = life.replica.map().len() as u64;
             let seldom = if self.setup.looks_often { 1 } else { (size / 4).max(16).next_power_of_two() };
             if applied.0.is_multiple_of(seldom) {
-                let digest = life.replica.map().digest().unwrap();
+                let map = life.replica.map().clone();
+                let digest = self.nodes[at].digest(&map);
                 let checked = self.watch.digest(id, applied, digest);
                 self.must(checked);
             }
@@ -287,6 +306,13 @@ impl World {
 
     fn changed(&mut self, at: usize, state: SoftState) {
         self.trace.note(self.now, at, "role", state.term.0, state.role as u64);
+        if let Some(life) =
+            self.nodes[at].life.as_mut().filter(|life| self.setup.tables.is_some() && life.led > Term(0))
+        {
+            life.terms_led
+                .entry(life.led)
+                .or_insert_with(|| (life.confirmed.clone(), life.configurations.clone()));
+        }
         if state.role == RoleKind::Leader {
             self.trace.sometimes("a leader was elected");
             self.nodes[at].life.iter_mut().for_each(|life| life.led = state.term);
@@ -478,6 +504,12 @@ impl World {
         let term = life.replica.soft_state().term;
         let (confirmed, by) = (&life.confirmed, &life.configurations);
         let answering = Answering { incarnation: node.incarnation(), term, index: *index, confirmed, by };
-        self.watch.reads.answered(client.0, response.id, answering)
+        let earlier = life.terms_led.iter().map(|(term, (confirmed, by))| Answering {
+            term: *term,
+            confirmed,
+            by,
+            ..answering
+        });
+        self.watch.reads.answered_late(client.0, response.id, answering, earlier)
     }
 }

@@ -89,7 +89,24 @@ impl Reads {
 
     /// A read gets its answer.
     pub fn answered(&mut self, connection: u64, request: u64, answer: Answering<'_>) -> Result<(), String> {
+        self.answered_late(connection, request, answer, [])
+    }
+
+    /// The same for a read that may have waited for the disk since one of its node's `earlier` terms as a leader.
+    pub fn answered_late<'a>(
+        &mut self,
+        connection: u64,
+        request: u64,
+        answer: Answering<'a>,
+        earlier: impl IntoIterator<Item = Answering<'a>>,
+    ) -> Result<(), String> {
         let Some(asked) = self.asked.remove(&(connection, request)) else { return Ok(()) };
+        self.check(&asked, answer).or_else(|error| {
+            earlier.into_iter().find_map(|answer| self.check(&asked, answer).ok()).ok_or(error)
+        })
+    }
+
+    fn check(&self, asked: &Asked, answer: Answering<'_>) -> Result<(), String> {
         let Answering { incarnation: own, term, index, confirmed, by } = answer;
         let id = own.id;
         if index < asked.acknowledged {

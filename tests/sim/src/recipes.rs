@@ -206,6 +206,11 @@ fn cache(transaction: Transaction, dice: &mut Dice) -> Transaction {
     }
 }
 
+/// So many neighbours that scans learn to jump over them in a table, once the cache is cleared.
+fn fill_cache() -> Transaction {
+    (0..20).fold(Transaction::new(), |all, number| all.put(format!("r/cache/many/{number}"), "0"))
+}
+
 /// The events are the log's between two indexes, but for a gap that is told.
 fn check_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap::Event>) {
     let (mut after, mut told) = (before.after, Vec::new());
@@ -260,7 +265,12 @@ impl World {
         let permits = self.holders_max();
         let (client, sent) = (&mut self.clients[at], self.now);
         let deadline = sent + self.setup.load.deadline + Duration::from_millis(WAIT_MS.into());
-        let asked = client.recipes.next(recipe, permits, &mut client.dice);
+        let fills = recipe == Recipe::Cache && self.setup.tables.is_some() && client.dice.below(8) == 0;
+        let asked = if fills {
+            Asked::Commit(fill_cache())
+        } else {
+            client.recipes.next(recipe, permits, &mut client.dice)
+        };
         let call = match asked.clone() {
             Asked::Read(query, reads) => client.machine.read(sent, deadline, query, reads),
             Asked::Commit(transaction) => client.machine.transact(sent, deadline, transaction),

@@ -15,6 +15,7 @@ use crate::dice::Dice;
 use crate::faults::names;
 use crate::less::Less;
 use crate::operator::Operator;
+use crate::tables::JobFaults;
 
 const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
@@ -56,6 +57,8 @@ pub struct Setup {
     pub packs: Option<Duration>,
     /// The memory of every node while there are faults. The quota follows from it, unless an operator sets a smaller one.
     pub memory: Option<u64>,
+    /// `Some` if maps outgrow memory. Each member then draws its own bounds for its tables.
+    pub tables: Option<JobFaults>,
     pub limits: Limits,
     pub sizes: Sizes,
     /// What may wait for a replica.
@@ -239,7 +242,7 @@ impl Sabotage {
 }
 
 impl Setup {
-    /// Everything by the seed. One seed of four has an operator, one of eight has packs, and one of 64 wrong addresses.
+    /// Everything by the seed. One seed of four has an operator, one of eight has packs, one of eight tables, and one of 64 wrong addresses.
     pub fn draw(seed: u64) -> Self {
         // The lower seeds are those in which the known bugs are found.
         if seed % 16 == 12 && seed > 1_600 {
@@ -253,6 +256,9 @@ impl Setup {
         }
         let mut setup = Self::fixed(seed).with_drawn_files();
         setup.speaks = Speaks::draw(&mut Dice::new(seed, "protocols"), setup.nodes);
+        if Self::draws_tables(seed) {
+            setup.speaks = Speaks::Second;
+        }
         (setup.third_from, setup.fourth_from) = (Self::draw_third_from(seed), Self::draw_fourth_from(seed));
         let mut dice = Dice::new(seed, "manners");
         (setup.log_follows_map, setup.dozes) = (dice.below(3) == 0, dice.below(4) > 0);
@@ -285,6 +291,9 @@ impl Setup {
         }
         if seed % 16 == 1 && setup.nodes > 1 && !setup.faults.leap {
             (setup.no_lead, setup.faults.leave) = (Dice::new(seed, "no lead").number() | 1, true);
+        }
+        if Self::draws_tables(seed) {
+            return setup.with_tables();
         }
         if seed % 8 == 1 { setup.with_packs() } else { setup }
     }
@@ -390,6 +399,7 @@ impl Setup {
             no_lead: 0,
             packs: None,
             memory: None,
+            tables: None,
             timing,
             max_raft_state,
             rebound: Dice::new(seed, "bounds").below(6) == 0,
@@ -437,7 +447,7 @@ impl Setup {
     }
 
     /// The same with clients that have many calls in flight and pack them, beside members and clients of earlier releases.
-    fn with_packs(mut self) -> Self {
+    pub(crate) fn with_packs(mut self) -> Self {
         let mut dice = Dice::new(self.seed, "packs");
         self.packs = Some(dice.time(millis(1) / 10, millis(10)));
         (self.load.pipeline, self.load.open) = (8, false);
@@ -449,6 +459,11 @@ impl Setup {
     /// Whether servers tell clients their timing. In most of the seeds in which the known bugs are found they do not, as in 0.3.0.
     pub fn tells_timing(&self) -> bool {
         self.packs.is_some() || self.seed > 1_600
+    }
+
+    /// What draws the bounds for the tables of the node in this place.
+    pub fn table_dice(&self, at: usize) -> Option<Dice> {
+        self.tables.map(|_| Dice::new(self.seed, &format!("tables {at}")))
     }
 
     /// The configuration of the node in this place.

@@ -13,11 +13,11 @@ use crate::world::World;
 const SAVE: Duration = Duration::from_secs(60);
 
 /// Runs worlds until `length` has passed, adding to the tally in `file`; a new one begins at seed `from`.
-/// A world that fails is told of at once.
+/// The seeds are `step` apart. A world that fails is told of at once.
 ///
 /// # Errors
 /// The file cannot be read, written or understood.
-pub fn run(file: &Path, from: u64, length: Duration, threads: usize) -> Result<Tally, String> {
+pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usize) -> Result<Tally, String> {
     let mut tally = Tally::load(file, from)?;
     let build = build()?;
     // What was under way when the run before stopped.
@@ -27,7 +27,12 @@ pub fn run(file: &Path, from: u64, length: Duration, threads: usize) -> Result<T
     let work = || {
         while begun.elapsed() < length {
             let left = hold(&again).pop_first();
-            let seed = left.unwrap_or_else(|| hold(&tally).begin());
+            let seed = left.unwrap_or_else(|| {
+                let mut tally = hold(&tally);
+                let seed = tally.begin();
+                tally.next = seed + step.max(1);
+                seed
+            });
             let before = cpu();
             let ended = World::attempt(Setup::draw(seed)).map_err(|failure| failure.what);
             if let Err(what) = &ended {

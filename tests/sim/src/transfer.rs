@@ -5,11 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::node::replica::Input;
+use raftmap::node::snapshot::jobs::LoadError;
 use raftmap::node::snapshot::receive::{Arriving, Refused};
+use raftmap::node::snapshot::tables::whole;
+use raftmap::node::tables::jobs::{stop_reason, stops_node};
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::Reader;
+use raftmap::storage::table::Table;
 use raftmap::storage::types::{Membership, SnapshotId, Term};
 use raftmap::wire::peer::Announcement;
 
@@ -48,12 +52,12 @@ impl World {
         from: usize,
         peer: Incarnation,
         term: Term,
-        snapshot: SnapshotId,
+        (snapshot, tables): (SnapshotId, Vec<Table>),
         membership: Membership,
     ) {
         let node = &self.nodes[from];
-        let raw = match Reader::open(&node.disk, node.dir(), &snapshot) {
-            Ok(reader) => reader.raw(),
+        let own = match Reader::open(&node.disk, node.dir(), &snapshot) {
+            Ok(reader) => reader,
             Err(_) => {
                 // A purge may have come first; the leader tries again with its newest one.
                 self.trace.sometimes("a snapshot to be sent was gone");
@@ -61,6 +65,10 @@ impl World {
                 return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
             }
         };
+        let Some(whole) = self.with_all_pairs(from, own, tables) else {
+            return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
+        };
+        let (node, raw) = (&self.nodes[from], whole.raw());
         self.transfers_begun += 1;
         let number = self.transfers_begun;
         // At most 64 pieces: a transfer ends, however slow.
@@ -71,7 +79,7 @@ impl World {
         let Some(to) = self.behind(from, peer.id).filter(is_it) else {
             return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
         };
-        let announcement = Announcement { term, snapshot, membership }.encode();
+        let announcement = Announcement { term, snapshot: *whole.id(), membership }.encode();
         let announcement = self.must(announcement.map_err(|error| error.to_string()));
         let transfer = Transfer {
             from,
@@ -88,6 +96,28 @@ impl World {
         };
         self.transfers.insert(number, transfer);
         self.next_piece(number);
+    }
+
+    /// What is sent for a snapshot: the file that a member without tables would have written.
+    fn with_all_pairs(&mut self, at: usize, own: Reader, tables: Vec<Table>) -> Option<Reader> {
+        let node = &self.nodes[at];
+        if self.setup.tables.is_none() {
+            return Some(own);
+        }
+        match whole((&node.disk, node.dir()), own, tables, || false) {
+            Ok(whole) => {
+                let whole = whole.expect("nothing cancels it");
+                let checked = self.watch.snapshot(node.id(), *whole.id(), false);
+                self.must(checked);
+                return Some(whole);
+            }
+            Err(LoadError::File(error)) if stops_node(&error) => {
+                self.push(at, Input::Failed(stop_reason(&error)));
+            }
+            Err(LoadError::File(_)) => self.trace.sometimes("a snapshot for a member could not be written"),
+            Err(error) => panic!("{}: its tables do not fit its snapshot: {error}", node.id()),
+        }
+        None
     }
 
     /// The next piece arrives, or the link is noticed to be broken.

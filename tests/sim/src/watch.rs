@@ -38,7 +38,8 @@ pub struct Watch {
     digests: BTreeMap<Index, [u8; 32]>,
     /// Maps that were compared with another node's at the same index.
     pub compared: u64,
-    snapshots: BTreeMap<Index, SnapshotId>,
+    /// By index, and whether the file leaves its pairs to tables.
+    snapshots: BTreeMap<(Index, bool), SnapshotId>,
     /// By node: events since its whole log was looked at.
     unseen: Vec<u64>,
     /// Bytes of the largest entry so far.
@@ -300,11 +301,11 @@ impl Watch {
         Err(format!("{id} has another map at {applied} than a node before it"))
     }
 
-    /// Equal maps make equal files.
-    pub fn snapshot(&mut self, id: NodeId, snapshot: SnapshotId) -> Checked {
+    /// Equal maps make equal files: one with all pairs, and one that leaves them to tables.
+    pub fn snapshot(&mut self, id: NodeId, snapshot: SnapshotId, has_tables: bool) -> Checked {
         let index = snapshot.position.index;
         self.largest_snapshot = self.largest_snapshot.max(snapshot.length);
-        if *self.snapshots.entry(index).or_insert(snapshot) == snapshot {
+        if *self.snapshots.entry((index, has_tables)).or_insert(snapshot) == snapshot {
             return Ok(());
         }
         Err(format!("{id} wrote another snapshot of {index} than a node before it"))
@@ -354,8 +355,9 @@ fn terms_of(node: &Node) -> u64 {
 fn held(node: &Node) -> Checked {
     let Some(life) = &node.life else { return Ok(()) };
     let held = life.replica.held();
-    // So many writes, and as many reads.
-    let most = 2 * node.sizes.waiting;
+    // So many writes, and as many reads. With tables, the readers have some more.
+    let readers = if node.table_dice.is_some() { node.sizes.tables.readers } else { 0 };
+    let most = 2 * node.sizes.waiting + readers;
     if held.waiting <= most {
         return Ok(());
     }

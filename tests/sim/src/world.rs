@@ -173,6 +173,7 @@ impl Inner {
             Self::Job => 6,
             Self::ReadJob => 7,
             Self::Call => 8,
+            Self::TableJob(number) => 9 | number << 8,
         }
     }
 }
@@ -189,6 +190,8 @@ pub enum Inner {
     ReadJob,
     /// Calls other members.
     Call,
+    /// The job on the tables with this number does its work, or reports.
+    TableJob(u64),
 }
 
 /// See the module's description.
@@ -230,6 +233,10 @@ pub struct World {
     pub disks: Dice,
     /// How long disks take.
     pub latencies: Dice,
+    /// How the jobs on tables fare.
+    pub table_dice: Dice,
+    /// A node with tables was alone, so its quota has followed its disk.
+    pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.
     pub nemesis: Dice,
     /// What comes of faults later: restarts, relapses, repairs.
@@ -429,6 +436,7 @@ impl World {
             node.fourth_from = if setup.fourth_from == u64::MAX { 0 } else { setup.fourth_from };
             node.says_short_hello = setup.short_hellos >> at & 1 == 1;
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
+            node.table_dice = setup.table_dice(at);
             node.ahead = setup.offsets.get(at).copied().unwrap_or_default();
             if setup.sabotage == Some(Sabotage::LyingDisks) {
                 let effect = Effect::SyncLied(seed);
@@ -461,6 +469,8 @@ impl World {
             schedule: Dice::new(seed, "schedule"),
             disks: Dice::new(seed, "disks"),
             latencies: Dice::new(seed, "disk times"),
+            table_dice: Dice::new(seed, "table jobs"),
+            has_quota_by_disk: false,
             nemesis: Dice::new(seed, "nemesis"),
             aftermath: Dice::new(seed, "aftermath"),
             plan: Schedule::new(seed),

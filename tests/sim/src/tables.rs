@@ -1,0 +1,172 @@
+//! Worlds whose maps outgrow memory: what they draw, and what must hold of a node's tables.
+//!
+//! Each member has tiny bounds of its own, or none, so the digests compare maps with different layers.
+
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::kv::StateMachine;
+use raftmap::node::snapshot::tables::{map_on, needs_tables};
+use raftmap::node::tables::sizes::TableSizes;
+use raftmap::storage::model::{Cut, ModelFs};
+use raftmap::storage::snapshot::Reader;
+use raftmap::storage::table::{BlockCache, Table, TableDir, TableName, cover};
+
+use crate::dice::Dice;
+use crate::node::Node;
+use crate::setup::Setup;
+use crate::world::World;
+
+/// How the jobs on tables fare while there are faults.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct JobFaults {
+    /// Thousandths that end late, some by many election timeouts.
+    pub late: u64,
+    /// Thousandths that meet a read error or a lack of space.
+    pub failing: u64,
+}
+
+impl Setup {
+    /// Whether this seed's maps outgrow memory. The lower seeds are those in which the known bugs are found.
+    pub fn draws_tables(seed: u64) -> bool {
+        seed % 8 == 3 && seed > 1_600
+    }
+
+    /// The seed of the nth world with tables.
+    pub fn nth_with_tables(nth: u64) -> u64 {
+        1_603 + 8 * nth
+    }
+
+    /// The same at cluster version 4, with maps that outgrow memory. In one world of four a node begins alone.
+    pub(crate) fn with_tables(mut self) -> Self {
+        let mut dice = Dice::new(self.seed, "tables");
+        let (late, failing) = (dice.pick(&[0, 3, 20]), dice.pick(&[0, 10, 50]));
+        self.tables = Some(JobFaults { late, failing });
+        (self.third_from, self.fourth_from, self.short_hellos, self.restores) = (0, 0, 0, false);
+        self.max_raft_state = self.max_raft_state.or(Some(16_000));
+        self.faults.full_disk |= dice.below(3) == 0;
+        self.load.keys *= dice.pick(&[1, 4, 16]);
+        if dice.below(4) == 0 {
+            (self.nodes, self.net.doubled, self.faults.leave) = (1, 0, false);
+            self.faults.members = dice.below(2) == 0;
+        }
+        if dice.below(4) == 0 { self.with_packs() } else { self }
+    }
+}
+
+/// The bounds of one member. One of five has no limit on its memory.
+pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
+    if dice.below(5) == 0 {
+        return TableSizes::for_memory(None);
+    }
+    TableSizes {
+        map_bytes: dice.pick(&[0, 300, 300, 3_000]),
+        tree_bytes: dice.pick(&[300, 1_500, 10_000]),
+        lookups: dice.pick(&[4, 16_384]),
+        log_bytes: dice.pick(&[2_000, 20_000, 1 << 20]),
+        cache_bytes: dice.pick(&[0, 4_000, 20_000, 1 << 20]),
+        ttl_bytes: dice.pick(&[500, 1 << 20, 1 << 20]),
+        held_tree_bytes: dice.pick(&[1_000, 1 << 20]),
+        block_bytes: dice.pick(&[64, 64, 64, 512]),
+        tables: dice.pick(&[2, 4, 8, 96]),
+        slack_bytes: dice.pick(&[0, 200, 5_000]),
+        readers: dice.pick(&[1, 2, 4]),
+        batch_keys: dice.pick(&[1, 4, 1_024]),
+        follows_memory: false,
+        merges: true,
+    }
+}
+
+fn name_of(path: &Path) -> Option<TableName> {
+    TableName::parse(path.file_name()?.to_str()?)
+}
+
+/// The tables that a disk lists.
+pub fn names(disk: &ModelFs) -> Vec<TableName> {
+    disk.files().iter().filter_map(|path| name_of(path)).collect()
+}
+
+impl Node {
+    /// Lets a check read the node's tables, without meeting or using up a fault.
+    pub fn inspect<T>(&self, check: impl FnOnce() -> T) -> T {
+        self.disk.with_faults([], check)
+    }
+
+    /// The digest of the running node's map.
+    pub fn digest(&self, map: &StateMachine) -> [u8; 32] {
+        self.inspect(|| map.digest()).unwrap_or_else(|error| panic!("{}: {error:?}", self.id()))
+    }
+
+    /// Since the disk's trace began, only the replica has run.
+    pub fn check_replica_left_tables_alone(&self) {
+        let call = self.disk.trace().into_iter().find(|step| name_of(&step.path).is_some());
+        assert!(call.is_none(), "{}: the replica's task has made a call on a table: {call:?}", self.id());
+    }
+
+    /// No superseded table is left, and the others are in proportion to the map.
+    pub fn tables_have_settled(&self) -> Result<(), String> {
+        let (id, Some(life)) = (self.id(), &self.life) else { return Ok(()) };
+        if life.table_jobs.count() > 0 {
+            return Err(format!("node {id} still has jobs on its tables"));
+        }
+        let (map, recorded) = (life.replica.map(), life.replica.raft().snapshot_index().0);
+        let mut listed = names(&self.disk);
+        listed.retain(|name| name.through <= recorded);
+        let needed = cover(&listed, recorded).ok().filter(|_| map.has_tables()).unwrap_or_default();
+        if listed.len() != needed.len() {
+            return Err(format!("node {id} keeps {listed:?}, and needs {needed:?}"));
+        }
+        // A map may shrink by an eighth before that starts a snapshot, whose tables may have half as much again.
+        let (tables, TableSizes { slack_bytes, tables: most, .. }) = (map.tables(), self.sizes.tables);
+        let (live, bytes) = (map.live_record_bytes(), tables.iter().map(Table::record_bytes).sum::<u64>());
+        if bytes > (live * 8 / 7 + slack_bytes + 1) * 3 / 2 + slack_bytes || tables.len() > most {
+            return Err(format!("node {id} has {bytes} bytes of records for {live}, in {tables:?}"));
+        }
+        Ok(())
+    }
+
+    /// The bytes of the tables on its disk.
+    pub fn table_bytes(&self) -> u64 {
+        let files = self.disk.files().into_iter().filter(|path| name_of(path).is_some());
+        files.filter_map(|path| self.disk.peek(&path)).map(|bytes| bytes.len() as u64).sum()
+    }
+}
+
+impl World {
+    /// After a power cut at this moment, the tables would give the map of the recorded snapshot.
+    pub fn check_cover(&mut self, at: usize) {
+        let node = &self.nodes[at];
+        let Some(disk_id) = node.disk_id.filter(|_| self.setup.watched && !node.excuse.is_given()) else {
+            return;
+        };
+        let disk = node.disk.cut(Cut::Some(self.table_dice.number()));
+        let Some(snapshot) = self.must(node.look(&disk)).snapshot else { return };
+        let reader = Reader::open(&disk, node.dir(), &snapshot).expect("the log has opened");
+        if !needs_tables(&reader).expect("it was verified") {
+            return;
+        }
+        let (id, index) = (node.id(), snapshot.position.index);
+        let tables = TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_cover(index.0);
+        let tables = tables.unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
+        let map = map_on(&reader, tables).unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
+        let checked = self.watch.digest(id, index, map.digest().expect("the disk is well"));
+        self.must(checked);
+        self.trace.sometimes("tables were read as a power cut would leave them");
+    }
+
+    /// How much longer than usual a job on the tables takes.
+    pub fn lateness(&mut self) -> Duration {
+        let late = self.setup.tables.filter(|_| self.calm.is_none()).map_or(0, |faults| faults.late);
+        if !self.table_dice.permille(late) {
+            return Duration::ZERO;
+        }
+        let timeout = self.setup.timing.election_max;
+        let by = self.table_dice.time(timeout / 4, (timeout * 16).min(Duration::from_secs(5)));
+        if by > timeout {
+            // A leader that cannot apply steps down.
+            self.upsets += 2;
+            self.trace.sometimes("a job on the tables outlasted an election timeout");
+        }
+        by
+    }
+}
