@@ -312,6 +312,7 @@ fn a_snapshot_overtakes_a_batch_that_is_out() {
     }
     let digest = |large: &Large, at| large.replica(at).map().digest().unwrap();
     assert_eq!(digest(&large, follower), digest(&large, leader));
+    assert_eq!(large.disks[follower].1.list().unwrap(), [], "the map that has arrived is in memory");
     large.write(put("zz", "after the snapshot"));
     large.world.run(10);
     large.run(follower, overtaken);
