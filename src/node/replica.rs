@@ -523,7 +523,7 @@ impl Replica {
         self.give_up_lead(now);
         self.snapshot.tick();
         self.backlog.tick();
-        self.tables.merges.tick();
+        self.tables.tick();
         if self.waits_for_space() {
             self.waiting.fail_unapplied_reads(&Refusal::NoSpace, host);
         }

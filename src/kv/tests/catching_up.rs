@@ -260,7 +260,7 @@ fn play(seed: u64) {
             18..26 => member.advance_snapshot(),
             26..29 => member.recorded = member.latest.clone(),
             29..37 => member.advance_merge(&mut random, &mut tally),
-            37..39 => member.dir.unlink_obsolete(member.recorded.index, true).unwrap(),
+            37..39 => assert!(member.dir.unlink_obsolete(member.recorded.index, true).unwrap()),
             _ if random.one_in(2) => *member = Member::on_new_disk(),
             _ => {}
         }

@@ -38,8 +38,8 @@ impl Replica {
         let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);
         // A reader on another thread does not say when it lets go of a replaced table.
         let retired = (!self.tables.retired.is_empty()).then_some(SLEEP_TICKS_MAX);
-        let counted =
-            [self.watches.acts_in(), read_snapshots, retired].map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
+        let counted = [self.watches.acts_in(), read_snapshots, retired, self.tables.sweep_in]
+            .map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
         counted
             .into_iter()
             .chain([self.clock_sleep().map(ticks)])

@@ -127,6 +127,12 @@ impl Replica {
             && let Some(range) = self.next_tier()
             && self.start_merge(range, tombstones, host)
         {}
+        // Nothing tells an idle node that its disk has room again.
+        if !self.tables.merges.is_running()
+            && (is_due || self.recorded_tables().len() >= self.tables.sizes.tables)
+        {
+            self.tables.sweep_later();
+        }
     }
 
     /// The tables of the next merge by size.

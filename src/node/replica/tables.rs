@@ -8,7 +8,7 @@ use raftmap_storage::table::Table;
 use raftmap_storage::types::Index;
 
 use super::merges::Merges;
-use super::{Host, Job, Replica};
+use super::{Host, Job, Replica, SLEEP_TICKS_MAX};
 use crate::kv::StateMachine;
 use crate::node::tables::jobs::{TableEvent, TableJob};
 use crate::node::tables::sizes::TableSizes;
@@ -37,6 +37,8 @@ pub(super) struct Tables {
     has_files: bool,
     pub(super) wants_sweep: bool,
     pub(super) is_sweeping: bool,
+    /// Ticks until a sweep that nothing else may start: the last one has left tables, or has found no room for a merge.
+    pub(super) sweep_in: Option<u32>,
     /// The bytes that the disk has for tables, if known, and when that was measured.
     pub(super) room: (Option<u64>, Duration),
 }
@@ -73,6 +75,7 @@ impl Tables {
             has_files: map.has_tables(),
             wants_sweep: false,
             is_sweeping: false,
+            sweep_in: None,
             room: (None, Duration::ZERO),
         }
     }
@@ -120,6 +123,16 @@ impl Tables {
             self.recorded = covered;
             self.merges.reconsider();
         }
+    }
+
+    pub(super) fn sweep_later(&mut self) {
+        self.sweep_in.get_or_insert(SLEEP_TICKS_MAX);
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.merges.tick();
+        self.wants_sweep |= self.sweep_in.take_if(|ticks| *ticks <= 1).is_some();
+        self.sweep_in = self.sweep_in.map(|ticks| ticks - 1);
     }
 
     /// Follows the node's memory limit.
@@ -218,7 +231,10 @@ impl Replica {
             TableEvent::Read(ticket, result) => self.cold_read_ended(now, ticket, result, host),
             TableEvent::Tried(ticket, result) => self.trial_ended(now, ticket, result, host),
             TableEvent::Merged(inputs, merged) => self.merged(inputs, merged, host),
-            TableEvent::Swept(room) => {
+            TableEvent::Swept { room, is_complete } => {
+                if !is_complete {
+                    self.tables.sweep_later();
+                }
                 (self.tables.is_sweeping, self.tables.room) = (false, (room, now));
                 self.tables.merges.reconsider();
                 self.tend_quota();

@@ -71,8 +71,13 @@ pub enum TableEvent {
     Tried(u64, ReadResult<Growth>),
     /// See [`TableJob::Merge`]: the inputs, and what replaces them. `None`: nothing does, as after a lack of space.
     Merged(Vec<Table>, Option<Table>),
-    /// See [`TableJob::Sweep`], and [`TableDir::room`].
-    Swept(Option<u64>),
+    /// See [`TableJob::Sweep`].
+    Swept {
+        /// See [`TableDir::room`].
+        room: Option<u64>,
+        /// Whether all obsolete tables are unlinked.
+        is_complete: bool,
+    },
 }
 
 /// What a job may ask of the thread that runs it.
@@ -105,16 +110,20 @@ impl TableJob {
                 }
             }
             Self::Sweep { recorded, needs_tables, retired, cache_bytes } => {
-                match dir.unlink_obsolete(recorded, needs_tables) {
-                    Ok(()) => {}
+                let is_complete = match dir.unlink_obsolete(recorded, needs_tables) {
+                    Ok(is_complete) => is_complete,
                     Err(error) if error.is_final() => return Some(Input::Failed(stop_reason(&error))),
                     Err(error) => {
-                        tracing::warn!(error = chain(&error), "obsolete tables could not be unlinked")
+                        tracing::warn!(
+                            error = chain(&error),
+                            "obsolete tables could not be unlinked; trying again"
+                        );
+                        false
                     }
-                }
+                };
                 drop(retired);
                 dir.cache().resize(cache_bytes);
-                TableEvent::Swept(dir.room())
+                TableEvent::Swept { room: dir.room(), is_complete }
             }
             Self::Discard(_frozen) => return None,
         };

@@ -5,14 +5,14 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap_storage::snapshot::Reader;
-use raftmap_storage::table::{BlockCache, TableDir};
+use raftmap_storage::table::{BlockCache, Part, TableDir};
 
 use super::*;
 use crate::kv::WriteBatch;
-use crate::node::replica::Arrived;
+use crate::node::replica::{Arrived, SLEEP_TICKS_MAX};
 use crate::node::snapshot::jobs::{self, Target};
 use crate::node::snapshot::tables::whole;
-use crate::node::tables::jobs::{Runner, TableJob};
+use crate::node::tables::jobs::{Runner, TableEvent, TableJob};
 use crate::node::tables::sizes::TableSizes;
 use crate::raft::{Append, entry};
 
@@ -148,6 +148,14 @@ impl Large {
         }
     }
 
+    /// Lets time pass, in which no job hangs but those that the test has taken.
+    fn pass(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            self.world.run(1);
+            self.work();
+        }
+    }
+
     fn run(&mut self, at: usize, job: Job) {
         let ((fs, tables), dir, mut inputs) = (self.disks[at].clone(), Path::new(DIR), Vec::new());
         match job {
@@ -235,17 +243,11 @@ fn a_leader_whose_batch_hangs_steps_down_after_a_while() {
     let hanging = large.take(old, is_batch).expect("the key's block is not in the cache");
     // Followers have applied the write, and may have shown it.
     let read = large.ask_for(WARM);
-    let pass = |large: &mut Large, ticks| {
-        for _ in 0..ticks {
-            large.world.run(1);
-            large.work();
-        }
-    };
     let before = large.replica(old).soft_state();
-    pass(&mut large, 150);
+    large.pass(150);
     assert_eq!(large.replica(old).soft_state(), before, "three election timeouts are no reason");
     assert_eq!(large.answer(read), None);
-    pass(&mut large, 600);
+    large.pass(600);
     assert_eq!(large.answer(write), Some(Err(Refusal::Lost)));
     assert!(matches!(large.answer(read), Some(Err(Refusal::NotLeader { .. }))));
     large.leader = large.world.leader();
@@ -282,7 +284,7 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
     large.world.stuck = vec![0];
     large.run(0, snapshot);
     // The result of a sweep makes the replica look at its tables again.
-    large.world.step(0, Input::Tables(crate::node::tables::jobs::TableEvent::Swept(None)));
+    large.world.step(0, Input::Tables(TableEvent::Swept { room: None, is_complete: true }));
     assert_eq!(large.replica(0).map().tables().len(), 2);
     assert!(large.take(0, is_merge).is_none());
     large.world.stuck.clear();
@@ -292,6 +294,40 @@ fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
     large.work();
     let [merged] = large.replica(0).map().tables() else { panic!("the tables were not merged") };
     assert_eq!(large.disks[0].1.list().unwrap(), [merged.name()]);
+}
+
+#[test]
+fn an_idle_node_unlinks_the_tables_that_a_sweep_has_left() {
+    for (on, effect) in [(Op::List, Effect::Eio), (Op::Remove, Effect::Enospc)] {
+        let mut large = Large::alone(TableSizes { tables: 2, ..sizes() });
+        large.disks[0].0.fail(Fault { on: Some(on), after: 0, effect, lasting: true });
+        large.fill_tree();
+        large.pass(10);
+        assert_eq!((large.replica(0).map().tables().len(), large.disks[0].0.files().len()), (1, 5), "{on:?}");
+        large.disks[0].0.heal();
+        assert!(large.replica(0).acts_in() <= SLEEP_TICKS_MAX);
+        large.pass(SLEEP_TICKS_MAX);
+        assert_eq!(large.disks[0].1.list().unwrap().len(), 1, "{on:?}");
+        assert_eq!(large.replica(0).acts_in(), Large::alone(sizes()).replica(0).acts_in(), "it rests again");
+    }
+}
+
+#[test]
+fn an_idle_node_merges_once_its_disk_has_room_again() {
+    let mut large = Large::alone(TableSizes { slack_bytes: 0, ..sizes() });
+    let filler = large.replica(0).map().tables()[0].key_range(Part::Pairs).unwrap().1.clone();
+    large.write(Command::Delete { key: filler });
+    let snapshot = large.take(0, is_snapshot).expect("the map has shrunk");
+    large.run(0, snapshot);
+    let (fs, merge) =
+        (large.disks[0].0.clone(), large.take(0, is_merge).expect("most records are superseded"));
+    fs.set_quota(Some(fs.used()));
+    large.run(0, merge);
+    large.pass(200);
+    assert_eq!(large.replica(0).map().tables().len(), 2);
+    fs.set_quota(None);
+    large.pass(SLEEP_TICKS_MAX);
+    assert_eq!(large.replica(0).map().tables().len(), 1);
 }
 
 #[test]
@@ -306,10 +342,7 @@ fn a_snapshot_overtakes_a_batch_that_is_out() {
     large.fill_tree();
     large.work();
     large.world.cut.clear();
-    for _ in 0..50 {
-        large.world.run(1);
-        large.work();
-    }
+    large.pass(50);
     let digest = |large: &Large, at| large.replica(at).map().digest().unwrap();
     assert_eq!(digest(&large, follower), digest(&large, leader));
     assert_eq!(large.disks[follower].1.list().unwrap(), [], "the map that has arrived is in memory");

@@ -163,16 +163,17 @@ impl<F: Fs> TableDir<F> {
     }
 
     /// Unlinks the tables that end at or below `recorded`, the index of the recorded snapshot, and that it does not need. A
-    /// snapshot that holds all pairs itself needs none.
+    /// snapshot that holds all pairs itself needs none. `false`: some are left, for lack of space.
     ///
     /// # Errors
     /// [`SnapshotError::Missing`] if a needed table is gone, and then nothing was unlinked. Or a call has failed.
-    pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<(), SnapshotError> {
+    pub fn unlink_obsolete(&self, recorded: u64, needs_tables: bool) -> Result<bool, SnapshotError> {
         let names = self.list()?;
         let needed = if needs_tables { self.cover(&names, recorded)? } else { Vec::new() };
-        self.unlink(
-            names.into_iter().filter(|name| name.through <= recorded && !needed.contains(name)).collect(),
-        )
+        let obsolete: Vec<_> =
+            names.into_iter().filter(|name| name.through <= recorded && !needed.contains(name)).collect();
+        self.unlink(obsolete.clone())?;
+        Ok(obsolete.is_empty() || self.list()?.iter().all(|name| !obsolete.contains(name)))
     }
 
     /// The names must have been listed before this call: another thread may have renamed a table, and not synced that yet.

@@ -124,7 +124,7 @@ fn an_unlink_between_any_two_calls_of_a_merge() {
     let mut has_struck = |calls| {
         explorer.explore(THREE_TABLES, |node| {
             let (recorded, tables) = (node.recorded, node.dir.open_cover(node.recorded).unwrap());
-            let has_run = node.meanwhile(calls, move |dir| dir.unlink_obsolete(recorded, true).unwrap());
+            let has_run = node.meanwhile(calls, move |dir| _ = dir.unlink_obsolete(recorded, true).unwrap());
             node.dir.merge(&tables, recorded, KeepRecent, || false).unwrap();
             has_run()
         })

@@ -168,7 +168,7 @@ impl Node {
                 let tables = self.dir.open_cover(self.latest())?;
                 assert!(self.dir.merge(&tables[from..], self.recorded, tombstones, || false)?.is_some());
             }
-            Step::Unlink => self.dir.unlink_obsolete(self.recorded, true)?,
+            Step::Unlink => _ = self.dir.unlink_obsolete(self.recorded, true)?,
             Step::Kill => self.restart(Act::Kill)?,
             Step::PowerCut(seed) => self.restart(Act::PowerCut(seed))?,
         }
