@@ -44,9 +44,16 @@ impl Replica {
         let is_linearizable = state.role == RoleKind::Leader
             && self.raft.configuration().agrees(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
-            && (applied.index == self.raft.commit_index() || !self.backlog.is_empty() && self.is_alone())
+            && (applied.index == self.raft.commit_index() || self.has_backlog_alone())
             && self.membership.not_serving(&self.raft).is_none();
         Some(Terms { applied: applied.index, is_linearizable })
+    }
+
+    /// Whether entries wait for the disk that no other node has. A member that was just removed may have shown some.
+    fn has_backlog_alone(&self) -> bool {
+        !self.backlog.is_empty()
+            && self.is_alone()
+            && self.raft.configuration_positions()[0].index <= self.map.applied_index()
     }
 
     /// Whether the applied state is linearizable as it is.

@@ -14,6 +14,7 @@ use crate::node::snapshot::jobs::{self, Target};
 use crate::node::snapshot::tables::whole;
 use crate::node::tables::jobs::{Runner, TableEvent, TableJob};
 use crate::node::tables::sizes::TableSizes;
+use crate::raft::membership::request::AdminRequest;
 use crate::raft::{Append, entry};
 
 const DIR: &str = "/d";
@@ -234,6 +235,27 @@ fn a_batch_that_hangs_delays_no_read_on_a_node_that_is_alone() {
     large.run(0, hanging);
     assert!(matches!(large.answer(write), Some(Ok(Answer::Written { .. }))));
     assert_eq!(large.read(COLD), "new");
+}
+
+#[test]
+fn a_node_that_is_left_alone_shows_no_less_than_the_removed_members_did() {
+    let mut large = Large::three();
+    let (leader, others) = (large.leader, [1, 2].map(|after| (large.leader + after) % 3));
+    large.ask_to(put(COLD, "new"));
+    let hanging = large.take(leader, is_batch).expect("the key's block is not in the cache");
+    large.pass(10);
+    assert_eq!(large.replica(others[0]).map().get(COLD.as_bytes()).unwrap().unwrap().value, "new");
+    // An operator asks until it is so.
+    for other in others.into_iter().flat_map(|other| [other; 4]) {
+        large.world.ask(leader, Ask::AdminRequest(AdminRequest::Remove(member(other).id)));
+        large.pass(5);
+    }
+    assert_eq!(large.replica(leader).raft().configuration().named().count(), 1);
+    let read = large.ask_for(COLD);
+    large.work();
+    large.run(leader, hanging);
+    large.work();
+    assert_eq!(large.answer(read).map(value).as_deref(), Some("new"));
 }
 
 #[test]
