@@ -96,9 +96,10 @@ impl Tables {
         (self.latest, self.has_whole_snapshot) = (self.writing, false);
     }
 
-    /// A leader's snapshot has arrived as `map`, which may have a table of its own.
+    /// A leader's snapshot has arrived as `map`, which may have a table of its own. That is obsolete if it has come too late.
     pub(super) fn arrived(&mut self, map: &StateMachine) {
         self.has_files |= map.has_tables();
+        self.wants_sweep |= map.has_tables();
     }
 
     /// `map` has replaced the replica's.

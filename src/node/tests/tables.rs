@@ -5,7 +5,7 @@ use std::path::Path;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap_storage::snapshot::Reader;
-use raftmap_storage::table::{BlockCache, Part, TableDir};
+use raftmap_storage::table::{BlockCache, Part, TableDir, TableName};
 
 use super::*;
 use crate::kv::WriteBatch;
@@ -18,6 +18,7 @@ use crate::raft::membership::request::AdminRequest;
 use crate::raft::{Append, entry};
 
 const DIR: &str = "/d";
+const CLUSTER: ClusterId = ClusterId([9; 16]);
 const MAX_RAFT_STATE: Option<u64> = Some(1 << 20);
 const TREE_BYTES: usize = 4_000;
 /// Longer than half a block, so each value is read by itself.
@@ -161,7 +162,7 @@ impl Large {
         let ((fs, tables), dir, mut inputs) = (self.disks[at].clone(), Path::new(DIR), Vec::new());
         match job {
             Job::WriteSnapshot { image, configuration } => {
-                let target = Target { fs: &fs, dir, cluster: ClusterId([9; 16]), guard: None };
+                let target = Target { fs: &fs, dir, cluster: CLUSTER, guard: None };
                 jobs::write_own(target, &tables, (image, &configuration), drop, |input| inputs.push(input));
             }
             Job::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
@@ -373,6 +374,24 @@ fn a_snapshot_overtakes_a_batch_that_is_out() {
     large.run(follower, overtaken);
     large.work();
     assert_eq!(digest(&large, follower), digest(&large, leader));
+}
+
+#[test]
+fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
+    let mut large = Large::three();
+    let (leader, follower) = (large.leader, (large.leader + 1) % 3);
+    let ((fs, dir), mut map) = (large.disks[follower].clone(), StateMachine::new(Limits::default()));
+    let (needed, configuration) = (dir.list().unwrap(), large.replica(leader).raft().configuration().clone());
+    map.skip(Position::new(1, 1));
+    let snapshot = jobs::write(&fs, Path::new(DIR), CLUSTER, &map.image(), &configuration, None).unwrap();
+    map.freeze();
+    map.replace_frozen(&dir.receive(TableName { after: 0, through: 1 }, 0).unwrap().publish().unwrap());
+    let (from, term) = (member(leader).id, large.replica(leader).soft_state().term);
+    large
+        .world
+        .step(follower, Input::SnapshotArrived(Arrived { from, term, snapshot, configuration, map }.into()));
+    large.pass(1);
+    assert_eq!(dir.list().unwrap(), needed);
 }
 
 #[test]
