@@ -205,6 +205,14 @@ pub struct Life {
 const CONFIGURATIONS_KEPT: usize = 4;
 
 impl Life {
+    /// Keeps what confirmed its latest term as a leader, if that has ended.
+    pub fn note_end_of_term(&mut self) {
+        if self.led > Term(0) && self.replica.soft_state().term > self.led {
+            let confirmations = || (self.confirmed.clone(), self.configurations.clone());
+            self.terms_led.entry(self.led).or_insert_with(confirmations);
+        }
+    }
+
     /// Keeps the newest configuration, if it is another one.
     pub fn note_configuration(&mut self) {
         let newest = self.replica.raft().configuration();

@@ -10,7 +10,7 @@ use raftmap::node::io::state_files::StateFiles;
 use raftmap::node::replica::{Advanced, ClientId, Durable, Input, automatic_quota};
 use raftmap::raft::{BatchNumber, Body, Incarnation, Message, Outbound, Regression, RoleKind, SoftState};
 use raftmap::storage::model::ModelFs;
-use raftmap::storage::types::{Batch, DiskId, Term};
+use raftmap::storage::types::{Batch, DiskId};
 use raftmap::wire::client::{Answer, Ask, Response, encode_response};
 use raftmap::wire::pack;
 use raftmap::wire::peer;
@@ -241,6 +241,9 @@ impl World {
             self.submit(at, number, batch);
         }
         self.moved(at);
+        if self.setup.tables.is_some() {
+            self.nodes[at].life.iter_mut().for_each(Life::note_end_of_term);
+        }
         self.end_probes(at);
         for effect in tray.others.drain(..) {
             match effect {
@@ -306,13 +309,6 @@ impl World {
 
     fn changed(&mut self, at: usize, state: SoftState) {
         self.trace.note(self.now, at, "role", state.term.0, state.role as u64);
-        if let Some(life) =
-            self.nodes[at].life.as_mut().filter(|life| self.setup.tables.is_some() && life.led > Term(0))
-        {
-            life.terms_led
-                .entry(life.led)
-                .or_insert_with(|| (life.confirmed.clone(), life.configurations.clone()));
-        }
         if state.role == RoleKind::Leader {
             self.trace.sometimes("a leader was elected");
             self.nodes[at].life.iter_mut().for_each(|life| life.led = state.term);
