@@ -10,6 +10,8 @@
 )]
 
 mod lab;
+#[cfg(target_os = "linux")]
+mod large;
 #[path = "../slow/process.rs"]
 #[allow(dead_code, reason = "tests/slow uses the rest")]
 mod process;

@@ -1,0 +1,77 @@
+//! A single node whose map is several times its memory, under the loads that take the most memory.
+
+use std::time::Duration;
+
+use raftmap::{Clerk, Keys};
+use support::Cluster;
+use tokio::task::JoinSet;
+
+const MEMORY: u64 = 128 << 20;
+const SMALL_PAIRS: u64 = 600_000;
+const LARGE_PAIRS: u64 = 200;
+
+/// Runs `work` for the numbers below `count` in no order, on this many tasks.
+async fn spread<W: Future<Output = ()> + Send>(map: &Clerk, tasks: u64, count: u64, work: fn(Clerk, u64) -> W)
+where
+    W: 'static,
+{
+    let mut running = JoinSet::new();
+    for task in 0..tasks {
+        let map = map.clone();
+        running.spawn(async move {
+            for number in (task..count).step_by(tasks as usize) {
+                work(map.clone(), number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 8).await;
+            }
+        });
+    }
+    running.join_all().await;
+}
+
+fn small(number: u64) -> String {
+    format!("small/{:09}", number % SMALL_PAIRS)
+}
+
+fn large(number: u64) -> String {
+    format!("large/{:09}", number % LARGE_PAIRS)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
+    let mut cluster = Cluster::prepare(1, &["--memory", "128MiB"]);
+    cluster.spawn(1);
+    let map = cluster.clerk().with_deadline(Duration::from_secs(300));
+    let check = |load: &str| {
+        let status = std::fs::read_to_string(format!("/proc/{}/status", cluster.pid(1))).unwrap();
+        let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).unwrap();
+        let peak = line.trim().trim_end_matches(" kB").parse::<u64>().unwrap() << 10;
+        println!("after {load}: {} MiB", peak >> 20);
+        assert!(peak < MEMORY, "{load}: {peak} bytes");
+    };
+
+    map.load((0..SMALL_PAIRS).map(|number| (small(number), [7; 256]))).await.unwrap();
+    map.load((0..LARGE_PAIRS).map(|number| (large(number), vec![7; 1_000_000]))).await.unwrap();
+    check("a load");
+    spread(&map, 256, 100_000, |map, it| async move { _ = map.put(small(it), [8; 256]).await.unwrap() })
+        .await;
+    check("overwrites");
+    spread(&map, 64, 300, |map, it| async move { _ = map.put(large(it), vec![8; 1_000_000]).await.unwrap() })
+        .await;
+    check("long values");
+    spread(&map, 256, 500, |map, it| async move { _ = map.append(large(it), "!").await.unwrap() }).await;
+    check("appends to long values");
+    spread(&map, 64, 500, |map, it| async move { _ = map.get(large(it)).await.unwrap().unwrap() }).await;
+    check("gets of long values");
+
+    let scans = spread(&map, 32, 200, |map, it| async move {
+        let scan = raftmap::results::Scan { keys: Keys::range(small(it)..), after: None, limit: 10_000 };
+        map.scan(scan).await.unwrap();
+    });
+    let gets =
+        spread(&map, 64, 50_000, |map, it| async move { _ = map.get(small(it)).await.unwrap().unwrap() });
+    let puts =
+        spread(&map, 64, 50_000, |map, it| async move { _ = map.put(small(it), [9; 256]).await.unwrap() });
+    let file = tempfile::tempdir().unwrap();
+    let backup = async { map.backup(file.path().join("backup")).await.unwrap() };
+    assert_eq!(tokio::join!(backup, scans, gets, puts).0.pairs, SMALL_PAIRS + LARGE_PAIRS);
+    check("scans, gets, puts and a backup");
+}
