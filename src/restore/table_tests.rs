@@ -83,7 +83,8 @@ fn a_directory_with_tables_is_restored_with_the_log_above_them() {
 fn a_damaged_missing_or_foreign_table_is_reported_and_another_source_gives_its_pairs() {
     let (agreed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
     let sound = member(temp.path(), 3);
-    let harms: [(&str, &dyn Fn(&Path)); 3] = [
+    type Harm<'a> = &'a dyn Fn(&Path);
+    let harms: [(&str, Harm<'_>); 3] = [
         ("checksum", &flip),
         ("missing", &|table| fs::remove_file(table).unwrap()),
         ("another data directory", &|table| _ = fs::copy(middle_table(&sound), table).unwrap()),

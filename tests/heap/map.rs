@@ -38,6 +38,7 @@ fn value(byte: u8, length: usize) -> Bytes {
 
 // ---- Writes: the map and its sessions ----
 
+#[allow(clippy::unwrap_used, reason = "only a table can fail")]
 fn apply(map: &mut StateMachine, request: Request) -> Outcome {
     let position = Position::new(map.applied().index.0 + 1, 1);
     map.apply(position, Proposal { at: LogTime(0), request }).unwrap()

@@ -11,9 +11,9 @@ const SMALL_PAIRS: u64 = 600_000;
 const LARGE_PAIRS: u64 = 200;
 
 /// Runs `work` for the numbers below `count` in no order, on this many tasks.
-async fn spread<W: Future<Output = ()> + Send>(map: &Clerk, tasks: u64, count: u64, work: fn(Clerk, u64) -> W)
+async fn spread<W>(map: &Clerk, tasks: u64, count: u64, work: fn(Clerk, u64) -> W)
 where
-    W: 'static,
+    W: Future<Output = ()> + Send + 'static,
 {
     let mut running = JoinSet::new();
     for task in 0..tasks {

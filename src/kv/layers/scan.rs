@@ -19,6 +19,7 @@ const CACHED_REMOVED_MAX: u32 = 2_048;
 /// The pairs of a range, in order. It is at a pair that exists, or at its end.
 pub(in crate::kv) struct MergedScan<'a> {
     /// The layers that have pairs left, by their next keys, and the newer first.
+    #[expect(clippy::vec_box, reason = "they change places at every step, and a cursor is large")]
     sources: Vec<Box<Source<'a>>>,
     /// The layers that have tombstones in the range, each with its age, newest first.
     tombstones: Vec<(usize, Tombstones<'a>)>,
@@ -39,7 +40,6 @@ struct Source<'a> {
     pairs: SourcePairs<'a>,
 }
 
-#[expect(clippy::large_enum_variant, reason = "each is in a box")]
 enum SourcePairs<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
     Table(Cursor, Option<Run>),

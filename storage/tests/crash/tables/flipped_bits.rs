@@ -47,7 +47,10 @@ impl Sample {
             .with_block_bytes(block_bytes);
         let record = |number: u8| {
             let length = if number == 7 { block_bytes / 2 + 1 } else { usize::from(number % 3) };
-            (vec![2 * number], (101 + u64::from(number), (number % 4 > 0).then(|| vec![number; length])))
+            (
+                vec![2 * number],
+                (101 + u64::from(number), (!number.is_multiple_of(4)).then(|| vec![number; length])),
+            )
         };
         let records = (0..KEYS).map(record).collect();
         write(tables.create(NAME, 0).unwrap(), &records).unwrap();
