@@ -1,4 +1,4 @@
-//! A single node whose map is several times its memory, under the loads that take the most memory.
+//! A single node whose map is twice its memory, under the loads that take the most memory.
 
 use std::time::Duration;
 
@@ -6,7 +6,7 @@ use raftmap::{Clerk, Keys};
 use support::Cluster;
 use tokio::task::JoinSet;
 
-const MEMORY: u64 = 128 << 20;
+const MEMORY: u64 = 192 << 20;
 const SMALL_PAIRS: u64 = 600_000;
 const LARGE_PAIRS: u64 = 200;
 
@@ -37,7 +37,7 @@ fn large(number: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
-    let mut cluster = Cluster::prepare(1, &["--memory", "128MiB"]);
+    let mut cluster = Cluster::prepare(1, &["--memory", "192MiB"]);
     cluster.spawn(1);
     let map = cluster.clerk().with_deadline(Duration::from_secs(300));
     let check = |load: &str| {

@@ -11,15 +11,13 @@ use crate::kv::{LogTime, Operation, SpanBuilder, WriteRef};
 use crate::raft::entry::{self, COMMAND};
 use crate::wire::client::Refusal;
 
-/// The most appends in a span. A span is applied as a whole, and each append may copy a mebibyte from a table into the tree.
-const APPENDS_MAX: usize = 16;
-
 /// The writes that have a position, and are not proposed yet. Empty between rounds.
 #[derive(Debug, Default)]
 pub(super) struct OpenSpan {
     writes: SpanBuilder,
     /// The payload bytes that it may reach.
     room: u64,
+    /// How many more appends it may take.
     appends: usize,
 }
 
@@ -27,7 +25,7 @@ impl OpenSpan {
     fn has_room(&self, operation: Operation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
-            && self.appends < APPENDS_MAX
+            && self.appends > 0
             && entry::span_len(count, self.writes.bytes_with(operation)) as u64 <= self.room
     }
 }
@@ -47,7 +45,7 @@ impl Replica {
         }
         if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
             self.propose_span(host);
-            self.span.room = self.raft.room_for_span();
+            (self.span.room, self.span.appends) = (self.raft.room_for_span(), self.tables.sizes.appends);
         }
         if !(may_join && self.span.has_room(write.operation)) {
             return self.append_alone(write.payload(COMMAND, at).into(), host);
@@ -55,7 +53,7 @@ impl Replica {
         self.span.writes.push(at, write);
         // Under the automatic quota of its memory, no member has tables.
         if self.map.has_tables() || self.raft.configuration().quota.is_some() {
-            self.span.appends += usize::from(write.operation.appends());
+            self.span.appends -= usize::from(write.operation.appends());
         }
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
         Ok(Position { index, term: self.soft.term })
@@ -80,7 +78,6 @@ impl Replica {
             Some((at, write)) => write.payload(COMMAND, at).into(),
         };
         writes.clear();
-        self.span.appends = 0;
         let proposed = self.append_payload(payload);
         debug_assert!(proposed.is_ok(), "the span had room: {proposed:?}");
         if proposed.is_err() {

@@ -47,6 +47,8 @@ pub struct TableSizes {
     pub readers: usize,
     /// A batch of entries ends once it has this many keys.
     pub batch_keys: usize,
+    /// The most appends in a span. A span is applied as a whole, and each append may copy a mebibyte from a table into the tree.
+    pub appends: usize,
     /// Whether the sizes follow the node's memory when its limit changes.
     pub follows_memory: bool,
     /// Whether tables are merged.
@@ -73,6 +75,7 @@ impl TableSizes {
             readers: memory
                 .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
             batch_keys: (share / CACHE_PER_BATCH_KEY).clamp(64, 1_024) as usize,
+            appends: (tree_bytes >> 22).clamp(2, 16) as usize,
             follows_memory: memory.is_some(),
             merges: true,
         }

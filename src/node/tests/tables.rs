@@ -407,7 +407,7 @@ fn a_node_that_stops_answers_the_reads_that_are_out_and_those_that_wait_for_a_re
 }
 
 #[test]
-fn at_most_sixteen_appends_share_a_span() {
+fn a_span_holds_few_appends() {
     let mut large = Large::three();
     let appends = vec![Command::Append { key: COLD.into(), value: "!".into() }; 40];
     let first = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: 1 };

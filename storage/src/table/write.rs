@@ -81,9 +81,9 @@ impl<F: Fs> Writer<F> {
             let what = "a record that is out of order or too long";
             return Err(SnapshotError::Unsupported { path: self.output.path.clone(), what });
         }
-        part.add(record, &mut self.output);
+        part.add(record, &mut self.output)?;
         if self.output.buffer.len() >= BUFFER_BYTES {
-            self.output.write()?;
+            self.output.write(&[])?;
         }
         self.has_failed = false;
         Ok(())
@@ -99,7 +99,7 @@ impl<F: Fs> Writer<F> {
             [Part::Pairs, Part::Tombstones].map(|part| self.parts[part as usize].finish(&mut self.output));
         Footer { disk: self.dir.disk, name: self.name, horizon: self.horizon, parts }
             .put(&mut self.output.buffer);
-        self.output.write()?;
+        self.output.write(&[])?;
         self.output.sync()?;
         let Output { temp, path, disk_use, .. } = self.output;
         let file = self.dir.persist(temp, &path)?;
@@ -112,7 +112,11 @@ impl<F: Fs> Writer<F> {
 }
 
 impl PartBuilder {
-    fn add<F: Fs>(&mut self, Record { key, value, version, .. }: Record<'_>, output: &mut Output<F>) {
+    fn add<F: Fs>(
+        &mut self,
+        Record { key, value, version, .. }: Record<'_>,
+        output: &mut Output<F>,
+    ) -> Result<(), SnapshotError> {
         if self.levels.is_empty() {
             self.levels.resize_with(2, BlockBuilder::default);
             self.footer.first_key = Bytes::copy_from_slice(key);
@@ -129,7 +133,7 @@ impl PartBuilder {
                 key[..=shared].clone_into(&mut self.levels[0].separator);
             }
         }
-        let apart = is_apart.then(|| output.append(|out| out.extend_from_slice(value)));
+        let apart = is_apart.then(|| output.append_value(value)).transpose()?;
         let payload = self.levels[0].begin_entry(key);
         put_varint(payload, version);
         payload.push(is_apart.into());
@@ -141,6 +145,7 @@ impl PartBuilder {
         self.footer.records += 1;
         self.footer.bytes += (key.len() + value.len()) as u64;
         key.clone_into(&mut self.last_key);
+        Ok(())
     }
 
     /// Writes the block of one level, and enters it in the level above.
@@ -201,10 +206,22 @@ impl<F: Fs> Output<F> {
         Handle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
     }
 
-    fn write(&mut self) -> Result<(), SnapshotError> {
+    /// A long value goes past the buffer, which would otherwise stay as long.
+    fn append_value(&mut self, value: &[u8]) -> Result<Handle, SnapshotError> {
+        if value.len() < BUFFER_BYTES / 4 {
+            return Ok(self.append(|out| out.extend_from_slice(value)));
+        }
+        let handle =
+            Handle { offset: self.offset(), length: value.len() as u32, crc: crc32fast::hash(value) };
+        self.write(value).map(|()| handle)
+    }
+
+    /// Writes the buffer, and then `more`.
+    fn write(&mut self, more: &[u8]) -> Result<(), SnapshotError> {
         write_all_at(&self.temp, &self.buffer, self.written)
+            .and_then(|()| write_all_at(&self.temp, more, self.offset()))
             .map_err(|error| SnapshotError::io("write", &self.path, error))?;
-        self.written = self.offset();
+        self.written = self.offset() + more.len() as u64;
         self.buffer.clear();
         self.disk_use.grow_to(self.written);
         if self.written - self.synced >= SYNC_BYTES { self.sync() } else { Ok(()) }
