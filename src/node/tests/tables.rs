@@ -451,3 +451,39 @@ fn a_snapshot_is_due_early_for_a_full_tree_many_lookups_a_shrunk_map_or_a_long_l
     assert_eq!(snapshot_after(sizes(), deletes()), None);
     assert_eq!(snapshot_after(TableSizes { slack_bytes: 0, ..sizes() }, deletes()), Some(12));
 }
+
+#[test]
+fn a_snapshot_file_that_finds_no_room_is_tried_again_without_another_table() {
+    let mut large = Large::alone(sizes());
+    large.fill_tree();
+    for attempt in 0..3 {
+        let Some(Job::WriteSnapshot { image, configuration }) = large.take(0, is_snapshot) else {
+            panic!("attempt {attempt} has not begun")
+        };
+        // Only the snapshot file goes to this disk, which is full.
+        let (full, dir, mut inputs) = (ModelFs::new(9), Path::new(DIR), Vec::new());
+        full.create_dir_all(dir).unwrap();
+        full.set_quota(Some(0));
+        let target = Target { fs: &full, dir, cluster: CLUSTER, guard: None };
+        jobs::write_own(target, &large.disks[0].1, (image, &configuration), drop, |input| inputs.push(input));
+        inputs.into_iter().for_each(|input| large.world.step(0, input));
+        large.write(Command::Delete { key: format!("k{attempt:02}").into() });
+        large.world.run(101);
+    }
+    assert!(large.replica(0).status().no_space);
+    large.work();
+    assert_eq!((large.replica(0).status().no_space, large.replica(0).map().tables().len()), (false, 2));
+}
+
+#[test]
+fn a_node_that_is_asked_to_stop_does_not_wait_for_a_batch_that_fails() {
+    let mut large = Large::alone(sizes());
+    large.ask_to(put(COLD, "new"));
+    let batch = large.take(0, is_batch).expect("the key's block is not in the cache");
+    large.world.step(0, Input::Leave);
+    large.world.settle();
+    assert!(!large.replica(0).may_leave(), "the write may still get its result");
+    large.disks[0].0.fail(Fault { on: Some(Op::ReadAt), after: 0, effect: Effect::Eio, lasting: false });
+    large.run(0, batch);
+    assert!(large.replica(0).may_leave());
+}
