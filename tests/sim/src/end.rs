@@ -355,7 +355,7 @@ impl World {
         // A segment's header takes a quarter of the smallest ones.
         let segment = self.setup.sizes.log.segment_bytes;
         let segments = (2 * bound).div_ceil(segment - SEGMENT_HEADER) + SEGMENTS_LEFT;
-        let most = segments * segment + SNAPSHOTS_LEFT * snapshot + node.table_bytes();
+        let most = segments * segment + SNAPSHOTS_LEFT * (snapshot + node.table_bytes());
         let used = node.disk.used();
         if used <= most {
             return Ok(());
