@@ -179,7 +179,7 @@ impl NodeOptions {
     }
 
     /// If the map is larger than twice [`NodeConfig::max_raft_state`], lets the log grow as large as the map, on a disk with room
-    /// for both. Each snapshot writes the whole map, so a large map is then written less often. A restart has more log to read.
+    /// for both. Each snapshot writes all of a map in memory, so a large one is then written less often. A restart has more log to read.
     #[must_use]
     pub fn let_log_follow_map(self) -> Self {
         Self { log_growth: LogGrowth::WithinMap, ..self }

@@ -90,11 +90,14 @@ impl Operation<'_> {
         matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
     }
 
-    /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds.
-    pub(crate) fn appends(&self) -> bool {
+    /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds, or a
+    /// thousand tombstones.
+    pub(crate) fn is_amplifying(&self) -> bool {
         match self {
             Self::Command(change) => change.verb == Verb::Append,
-            Self::Transaction(transaction) => transaction.steps().any(|step| step.verb == StepVerb::Append),
+            Self::Transaction(transaction) => {
+                transaction.steps().any(|step| matches!(step.verb, StepVerb::Append | StepVerb::Clear(_)))
+            }
         }
     }
 }

@@ -17,15 +17,15 @@ pub(super) struct OpenSpan {
     writes: SpanBuilder,
     /// The payload bytes that it may reach.
     room: u64,
-    /// How many more appends it may take.
-    appends: usize,
+    /// How many more appends and clears it may take.
+    amplifying_writes: usize,
 }
 
 impl OpenSpan {
     fn has_room(&self, operation: Operation<'_>) -> bool {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
-            && self.appends > 0
+            && self.amplifying_writes > 0
             && entry::span_len(count, self.writes.bytes_with(operation)) as u64 <= self.room
     }
 }
@@ -45,7 +45,8 @@ impl Replica {
         }
         if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
             self.propose_span(host);
-            (self.span.room, self.span.appends) = (self.raft.room_for_span(), self.tables.sizes.appends);
+            (self.span.room, self.span.amplifying_writes) =
+                (self.raft.room_for_span(), self.tables.sizes.amplifying_writes);
         }
         if !(may_join && self.span.has_room(write.operation)) {
             return self.append_alone(write.payload(COMMAND, at).into(), host);
@@ -53,7 +54,7 @@ impl Replica {
         self.span.writes.push(at, write);
         // Under the automatic quota of its memory, no member has tables.
         if self.map.has_tables() || self.raft.configuration().quota.is_some() {
-            self.span.appends -= usize::from(write.operation.appends());
+            self.span.amplifying_writes -= usize::from(write.operation.is_amplifying());
         }
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
         Ok(Position { index, term: self.soft.term })

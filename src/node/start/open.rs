@@ -124,7 +124,7 @@ impl Sizes {
             },
             // Each thread would take address space that the quota has promised to keys.
             tables: TableSizes {
-                readers: if memory::counts_threads() { 1 } else { tables.readers },
+                readers: if memory::counts_threads() { 2 } else { tables.readers },
                 ..tables
             },
             memory,

@@ -1,8 +1,8 @@
 //! How a node divides its memory once the map has outgrown it, and the other bounds of its tables.
 //!
 //! Memory has three shares, each as large as the [automatic quota](automatic_quota). A map in memory uses them for itself and two
-//! copies. With tables, one is the block cache, one holds the tree and the frozen tree, and one is for TTLs and for the trees that
-//! read snapshots and backups keep.
+//! copies. With tables, one is the block cache, and one holds the tree and the frozen tree. TTLs may take half of the third. The
+//! trees that read snapshots and a backup keep take the rest, and at worst a part of the reserve.
 
 use raftmap_storage::table::BLOCK_BYTES;
 
@@ -47,8 +47,8 @@ pub struct TableSizes {
     pub readers: usize,
     /// A batch of entries ends once it has this many keys.
     pub batch_keys: usize,
-    /// The most appends in a span. A span is applied as a whole, and each append may copy a mebibyte from a table into the tree.
-    pub appends: usize,
+    /// The most appends and clears in a span. A span is applied as a whole, and each of them may put a mebibyte into the tree.
+    pub amplifying_writes: usize,
     /// Whether the sizes follow the node's memory when its limit changes.
     pub follows_memory: bool,
     /// Whether tables are merged.
@@ -75,7 +75,7 @@ impl TableSizes {
             readers: memory
                 .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
             batch_keys: (share / CACHE_PER_BATCH_KEY).clamp(64, 1_024) as usize,
-            appends: (tree_bytes >> 22).clamp(2, 16) as usize,
+            amplifying_writes: (tree_bytes >> 22).clamp(2, 16) as usize,
             follows_memory: memory.is_some(),
             merges: true,
         }

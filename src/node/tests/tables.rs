@@ -412,12 +412,17 @@ fn a_span_holds_few_appends() {
     let appends = vec![Command::Append { key: COLD.into(), value: "!".into() }; 40];
     let first = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: 1 };
     large.world.ask(large.leader, Ask::WriteBatch(WriteBatch::of(first, &appends).expect("not empty")));
+    assert_eq!(sent_spans(&large), [16, 16, 8]);
+}
+
+/// The number of writes in each entry that the leader has sent to one follower.
+fn sent_spans(large: &Large) -> Vec<u64> {
     let sent = &large.world.nodes[large.leader].1.sent;
     let entries = sent.iter().filter(|it| it.to == sent[0].to).flat_map(|it| match &it.message.body {
         Body::Append(Append { entries, .. }) => entries.as_slice(),
         _ => &[],
     });
-    assert_eq!(entries.map(|it| entry::span(&it.payload)).collect::<Vec<_>>(), [16, 16, 8]);
+    entries.map(|it| entry::span(&it.payload)).collect()
 }
 
 /// After how many of these commands a snapshot begins.
@@ -486,4 +491,15 @@ fn a_node_that_is_asked_to_stop_does_not_wait_for_a_batch_that_fails() {
     large.disks[0].0.fail(Fault { on: Some(Op::ReadAt), after: 0, effect: Effect::Eio, lasting: false });
     large.run(0, batch);
     assert!(large.replica(0).may_leave());
+}
+
+#[test]
+fn a_span_holds_few_clears() {
+    let mut large = Large::three();
+    let clears = vec![crate::kv::Transaction::new().clear(crate::kv::Keys::prefix("k")); 20];
+    let first = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: 1 };
+    large
+        .world
+        .ask(large.leader, Ask::WriteBatch(WriteBatch::of_transactions(first, &clears).expect("not empty")));
+    assert_eq!(sent_spans(&large), [16, 4]);
 }

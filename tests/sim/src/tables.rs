@@ -72,7 +72,7 @@ pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
         slack_bytes: dice.pick(&[0, 200, 5_000]),
         readers: dice.pick(&[1, 2, 4]),
         batch_keys: dice.pick(&[1, 4, 1_024]),
-        appends: 16,
+        amplifying_writes: 16,
         follows_memory: false,
         merges: true,
     }
