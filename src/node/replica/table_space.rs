@@ -16,6 +16,9 @@ const DISK_SHARE: u64 = 3;
 /// A write is refused for the disk only by a measurement that is at most this old. A client retries a `Busy` sooner.
 const MEASURED_WITHIN: Duration = Duration::from_millis(500);
 
+/// Writes wait this long for the space of replaced tables. A job lets go of them soon, a read snapshot perhaps never.
+const RETIRED_WAIT: Duration = Duration::from_secs(5);
+
 /// The most bytes of a table with these bytes of records, unless its keys are long.
 pub(super) fn file_bytes_for(record_bytes: u64) -> u64 {
     record_bytes + record_bytes / 8
@@ -44,7 +47,9 @@ impl Replica {
     /// Whether the disk lacks room for the two trees, the log, and a merge of all tables.
     pub(super) fn is_short_of_room(&self) -> bool {
         let trees = self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes());
-        let log = self.log_bound().unwrap_or(0).min(self.map.footprint());
+        // The files that the log has are no part of the room.
+        let log = self.log_bound().unwrap_or(0).saturating_mul(2).saturating_sub(self.disk.disk_bytes);
+        let log = log.min(self.map.footprint());
         let needed = self.table_bytes() + file_bytes_for(self.map.live_record_bytes()) + trees + log;
         self.tables.room.0.is_some_and(|room| room < needed)
     }
@@ -65,7 +70,7 @@ impl Replica {
     ) -> Result<u64, Refusal> {
         if self.is_short_of_room() && operation.stores_values() {
             self.check_measured(now)?;
-            return Err(self.refusal_for_room());
+            return Err(self.refusal_for_room(now));
         }
         let growth = self.map.ttl_growth(operation);
         let (used, quota) =
@@ -82,10 +87,12 @@ impl Replica {
     }
 
     /// `Busy` while a merge may make room.
-    fn refusal_for_room(&mut self) -> Refusal {
+    fn refusal_for_room(&mut self, now: Duration) -> Refusal {
         let live = self.tables.recorded.live_bytes;
         let fits = self.tables.room.0.is_some_and(|room| room >= self.table_bytes() + file_bytes_for(live));
-        let is_pinned = !self.tables.retired.is_empty() && !self.tables.is_sweeping;
+        let has_retired = !self.tables.retired.is_empty();
+        let is_pinned =
+            has_retired && now > *self.tables.retired_awaited_since.get_or_insert(now) + RETIRED_WAIT;
         let may_merge =
             fits && !is_pinned && self.tables.merges.is_at_rest() && self.superseded_bytes() > live / 16;
         let is_flushing =
@@ -93,7 +100,11 @@ impl Replica {
         if may_merge {
             self.tables.merges.want_all(self.tables.recorded.index);
         }
-        if may_merge || self.tables.merges.is_running() || is_flushing && !self.is_disk_full() {
+        if may_merge
+            || self.tables.merges.is_running()
+            || has_retired && !is_pinned
+            || is_flushing && !self.is_disk_full()
+        {
             return Refusal::Busy;
         }
         sometimes!("a write was refused to keep room for a merge");

@@ -33,6 +33,8 @@ pub(super) struct Tables {
     pub(super) merges: Merges,
     /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
     pub(super) retired: Vec<Table>,
+    /// Since when writes have waited for their space.
+    pub(super) retired_awaited_since: Option<Duration>,
     /// Whether the directory has had tables since the start.
     has_files: bool,
     pub(super) wants_sweep: bool,
@@ -72,6 +74,7 @@ impl Tables {
             writing: recorded,
             merges: Merges::default(),
             retired: Vec::new(),
+            retired_awaited_since: None,
             has_files: map.has_tables(),
             wants_sweep: false,
             is_sweeping: false,
@@ -278,6 +281,7 @@ impl Replica {
             return;
         }
         let retired = tables.retired.extract_if(.., |table| !table.is_shared()).collect();
+        tables.retired_awaited_since.take_if(|_| tables.retired.is_empty());
         let (Covered { index, has_tables, .. }, cache_bytes) = (tables.recorded, tables.sizes.cache_bytes);
         host.start(Job::Tables(TableJob::Sweep {
             recorded: index.0,
