@@ -260,7 +260,7 @@ pub trait Effects {
     fn lend(&mut self, lent: Option<Lent>);
     /// Starts a background job.
     fn start(&mut self, job: Job);
-    /// Lets the snapshot that is being written pause once, in favour of the log.
+    /// Lets the snapshot or the merge that is being written pause once, in favour of the log.
     fn pause_snapshot(&mut self);
     /// Role, term or leader changed.
     fn changed(&mut self, state: SoftState);

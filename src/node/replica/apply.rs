@@ -224,6 +224,7 @@ impl Replica {
         self.raft.applied(last.position.index);
         self.accounting.release(last.position.index);
         self.pace_snapshot(host);
+        self.pace_merges(entries, host);
         self.membership.applied(last, self.soft.term);
     }
 

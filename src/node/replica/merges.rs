@@ -9,7 +9,7 @@
 use std::ops::Range;
 
 use raftmap_storage::table::{Part, Table, TableName, Tombstones};
-use raftmap_storage::types::Index;
+use raftmap_storage::types::{Entry, Index};
 
 use super::{Host, Job, Replica};
 use crate::node::tables::jobs::TableJob;
@@ -19,6 +19,8 @@ const DISJOINT_RATIO: u64 = 24;
 const RUNNING_MAX: usize = 2;
 /// The most bytes of the second merge, which keeps the tables few while the first runs.
 const SECOND_BYTES_MAX: u64 = 1 << 30;
+/// Entries of this many bytes at once are a light load.
+const LIGHT_BYTES: usize = 4 << 10;
 /// Ticks between a failed merge and the next.
 const PAUSE_TICKS: u32 = 100;
 
@@ -98,6 +100,15 @@ impl Replica {
         tables.len() >= most || merges.running.iter().any(is_outrun)
     }
 
+    /// Slows the running merges after a few small entries were applied. Their writers wait for each sync of the log, which would
+    /// wait behind the merge's, and cannot outrun it.
+    pub(super) fn pace_merges(&self, applied: &[Entry], host: &mut impl Host) {
+        let is_light = || applied.iter().map(|entry| entry.payload.len()).sum::<usize>() <= LIGHT_BYTES;
+        if self.tables.merges.is_running() && !self.tables.merges.wants_all() && is_light() {
+            host.pause_snapshot();
+        }
+    }
+
     pub(super) fn start_merges(&mut self, host: &mut impl Host) {
         let merges = &mut self.tables.merges;
         if !self.tables.sizes.merges || merges.pause > 0 || std::mem::replace(&mut merges.is_settled, true) {
@@ -147,7 +158,9 @@ impl Replica {
             (first..tables.len().saturating_sub(1)).filter(|at| file_bytes(&tables[*at..]) <= bytes_max);
         let is_due = |at: &usize| {
             let (own, newer) = (tables[*at].file_bytes(), file_bytes(&tables[at + 1..]));
-            newer >= own * DISJOINT_RATIO
+            // A small table before much larger ones is not worth rewriting them.
+            let is_even = || tables[at + 1..].iter().all(|table| table.file_bytes() <= own * (RATIO + 1));
+            newer >= own * DISJOINT_RATIO && is_even()
                 || newer >= own * RATIO && (count >= most / 4 * 3 || overlap(&tables[*at..]))
         };
         let oldest =

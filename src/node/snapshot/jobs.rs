@@ -146,7 +146,7 @@ impl<F: Fs> Jobs<F> {
         let (read_jobs, reader) = start_reader(&shared, self.files.clone(), unwritten.clone(), threading)?;
         let images = Images::new(shared.clone(), self.cluster);
         let (digests, pause) = (Arc::<AtomicUsize>::default(), PauseRequest::default());
-        let threads = TableThreads::new(shared.clone(), self.readers);
+        let threads = TableThreads::new(shared.clone(), self.readers, pause.clone());
         let running = Arc::new(Running {
             threads: threads.clone(),
             digests: digests.clone(),

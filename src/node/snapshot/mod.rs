@@ -3,6 +3,6 @@
 pub mod backup;
 pub mod jobs;
 pub(super) mod load;
-mod pace;
+pub(super) mod pace;
 pub mod receive;
 pub mod tables;

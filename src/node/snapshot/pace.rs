@@ -1,4 +1,4 @@
-//! Paces a snapshot beside writes. At full speed it takes all of a disk's bandwidth, and each sync of the log waits behind it.
+//! Paces a snapshot or a merge beside writes. At full speed it takes all of a disk's bandwidth, and each sync of the log waits behind it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -14,29 +14,29 @@ const PAUSE_MAX: Duration = Duration::from_millis(100);
 /// The replica's request for one pause. Without new requests a snapshot runs at full speed: on an idle node, near the log's
 /// bound, and during shutdown.
 #[derive(Clone, Debug, Default)]
-pub(super) struct PauseRequest(Arc<AtomicBool>);
+pub(in crate::node) struct PauseRequest(Arc<AtomicBool>);
 
 impl PauseRequest {
     /// Asks for a pause after the current step.
-    pub(super) fn set(&self) {
+    pub(in crate::node) fn set(&self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Divides the writing of one snapshot into steps.
-pub(super) struct Pace<'a> {
+pub(in crate::node) struct Pace<'a> {
     request: &'a PauseRequest,
     step_began: Instant,
     step_bytes: usize,
 }
 
 impl<'a> Pace<'a> {
-    pub(super) fn new(request: &'a PauseRequest, now: Instant) -> Self {
+    pub(in crate::node) fn new(request: &'a PauseRequest, now: Instant) -> Self {
         Self { request, step_began: now, step_bytes: 0 }
     }
 
     /// Counts written bytes, and returns how long to pause.
-    pub(super) fn wrote(&mut self, bytes: usize, now: Instant) -> Duration {
+    pub(in crate::node) fn wrote(&mut self, bytes: usize, now: Instant) -> Duration {
         self.step_bytes += bytes;
         if self.step_bytes < STEP_BYTES {
             return Duration::ZERO;

@@ -84,6 +84,10 @@ pub enum TableEvent {
 pub trait Runner {
     /// Whether the node is stopping.
     fn is_cancelled(&self) -> bool;
+    /// As [`is_cancelled`](Self::is_cancelled), for a merge to call before each record. It may pause in favour of the log.
+    fn merge_step(&self) -> impl Fn() -> bool {
+        || self.is_cancelled()
+    }
     /// May bring into the cache what writes of these keys will read, several at once.
     fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>);
 }
@@ -100,7 +104,7 @@ impl TableJob {
             }
             Self::Try { ticket, map, request } => TableEvent::Tried(ticket, map.growth(&request)),
             Self::Merge { inputs, recorded, tombstones } => {
-                match dir.merge(&inputs, recorded, tombstones, || runner.is_cancelled()) {
+                match dir.merge(&inputs, recorded, tombstones, runner.merge_step()) {
                     Ok(merged) => TableEvent::Merged(inputs, merged),
                     Err(error) if stops_node(&error) => return Some(Input::Failed(stop_reason(&error))),
                     Err(error) => {

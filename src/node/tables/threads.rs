@@ -1,8 +1,10 @@
 //! The threads for the jobs on tables. A job gets an idle thread or a new one, and never waits behind another: the replica bounds
 //! how many are out. A map without tables has none of these threads, and each ends after a second without work.
 
+use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Instant;
 
 use super::jobs::{Runner, TableJob};
 use crate::kv::StateMachine;
@@ -10,10 +12,14 @@ use crate::node::host::Input;
 use crate::node::io::inbox::Lane;
 use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
 use crate::node::shared::{Shared, lock};
+use crate::node::snapshot::pace::{Pace, PauseRequest};
 use crate::node::stop::StopReason;
 
 /// The keys that a thread takes at once when it reads ahead. Neighbours often share a block.
 const KEYS_AT_ONCE: usize = 4;
+
+/// A merge looks at the clock after this many records, which count as this many bytes.
+const PACED_RECORDS: (usize, usize) = (256, 64 << 10);
 
 type Task = Box<dyn FnOnce() -> Option<Input> + Send>;
 
@@ -33,6 +39,7 @@ struct Pools {
     /// How many more threads may read ahead.
     spare_readers: AtomicUsize,
     is_stopping: AtomicBool,
+    pause: PauseRequest,
     shared: Arc<Shared>,
 }
 
@@ -50,11 +57,11 @@ struct PoolWorker {
 
 impl TableThreads {
     /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
-    pub(in crate::node) fn new(shared: Arc<Shared>, readers: usize) -> Self {
+    pub(in crate::node) fn new(shared: Arc<Shared>, readers: usize, pause: PauseRequest) -> Self {
         let [apply, reads, long] = ["raftmap-apply", "raftmap-read", "raftmap-tables"]
             .map(|name| Pool { name, workers: Mutex::new(Some(Vec::new())) });
         let (spare_readers, is_stopping) = (readers.saturating_sub(1).into(), false.into());
-        Self(Arc::new(Pools { apply, reads, long, spare_readers, is_stopping, shared }))
+        Self(Arc::new(Pools { apply, reads, long, spare_readers, is_stopping, pause, shared }))
     }
 
     /// A thread for `job`, or for other work that reads the whole map. `None`: the process cannot have another, or the node stops.
@@ -81,6 +88,16 @@ impl TableThreads {
 impl Runner for TableThreads {
     fn is_cancelled(&self) -> bool {
         self.0.is_stopping.load(Ordering::Relaxed)
+    }
+
+    fn merge_step(&self) -> impl Fn() -> bool {
+        let (pace, records) = (RefCell::new(Pace::new(&self.0.pause, Instant::now())), Cell::new(0_usize));
+        move || {
+            if records.replace(records.get().wrapping_add(1)).is_multiple_of(PACED_RECORDS.0) {
+                std::thread::sleep(pace.borrow_mut().wrote(PACED_RECORDS.1, Instant::now()));
+            }
+            self.is_cancelled()
+        }
     }
 
     /// This thread reads too, and waits for no other: the reads that are left over are at worst repeated.

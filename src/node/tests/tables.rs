@@ -503,3 +503,17 @@ fn a_span_holds_few_clears() {
         .ask(large.leader, Ask::WriteBatch(WriteBatch::of_transactions(first, &clears).expect("not empty")));
     assert_eq!(sent_spans(&large), [16, 4]);
 }
+
+#[test]
+fn a_small_write_slows_a_running_merge_and_a_large_one_does_not() {
+    let mut large = Large::alone(TableSizes { tables: 2, tree_bytes: 3 * TREE_BYTES as u64, ..sizes() });
+    (0..3).for_each(|_| large.fill_tree());
+    let snapshot = large.take(0, is_snapshot).expect("the tree is full");
+    large.run(0, snapshot);
+    let (_running, pauses) =
+        (large.take(0, is_merge).expect("there are two tables"), large.world.nodes[0].1.pauses);
+    large.write(put("zz1", &"x".repeat(5_000)));
+    assert_eq!(large.world.nodes[0].1.pauses, pauses);
+    large.write(put("zz2", "x"));
+    assert_eq!(large.world.nodes[0].1.pauses, pauses + 1);
+}
