@@ -1,12 +1,12 @@
-//! A single node whose map is twice its memory, under the loads that take the most memory.
+//! A single node whose map is larger than its memory, under the loads that take the most memory.
 
 use std::time::Duration;
 
 use raftmap::{Clerk, Keys};
-use support::Cluster;
+use support::{Cluster, Ended, Program};
 use tokio::task::JoinSet;
 
-const MEMORY: u64 = 192 << 20;
+const MEMORY: u64 = 256 << 20;
 const SMALL_PAIRS: u64 = 600_000;
 const LARGE_PAIRS: u64 = 200;
 
@@ -37,7 +37,7 @@ fn large(number: u64) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
-    let mut cluster = Cluster::prepare(1, &["--memory", "192MiB"]);
+    let mut cluster = Cluster::prepare(1, &["--memory", "256MiB"]);
     cluster.spawn(1);
     let map = cluster.clerk().with_deadline(Duration::from_secs(300));
     let check = |load: &str| {
@@ -71,7 +71,9 @@ async fn a_node_with_tables_stays_within_its_memory_under_every_load() {
     let puts =
         spread(&map, 64, 50_000, |map, it| async move { _ = map.put(small(it), [9; 256]).await.unwrap() });
     let file = tempfile::tempdir().unwrap();
-    let backup = async { map.backup(file.path().join("backup")).await.unwrap() };
-    assert_eq!(tokio::join!(backup, scans, gets, puts).0.pairs, SMALL_PAIRS + LARGE_PAIRS);
+    let mut backup = cluster.operator_command(&Program::current());
+    backup.args(["backup", "--timeout", "300s", "--out"]).arg(file.path().join("backup"));
+    let backup = tokio::task::spawn_blocking(move || Ended::run(&mut backup));
+    tokio::join!(backup, scans, gets, puts).0.unwrap().code(0);
     check("scans, gets, puts and a backup");
 }

@@ -1,5 +1,6 @@
-//! The threads for the jobs on tables. A job gets an idle thread or a new one, and never waits behind another: the replica bounds
-//! how many are out. A map without tables has none of these threads, and each ends after a second without work.
+//! The threads for the jobs on tables. A job gets an idle thread or a new one, and only a scan ever waits behind another: the
+//! replica bounds how many are out. A map without tables has none of these threads, and each ends after a second
+//! without work.
 
 use std::cell::{Cell, RefCell};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -7,13 +8,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use super::jobs::{Runner, TableJob};
-use crate::kv::StateMachine;
+use crate::kv::{StateMachine, Wanted};
 use crate::node::host::Input;
 use crate::node::io::inbox::Lane;
 use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
 use crate::node::shared::{Shared, lock};
 use crate::node::snapshot::pace::{Pace, PauseRequest};
 use crate::node::stop::StopReason;
+use crate::wire::client::Query;
 
 /// The keys that a thread takes at once when it reads ahead. Neighbours often share a block.
 const KEYS_AT_ONCE: usize = 4;
@@ -34,6 +36,8 @@ struct Pools {
     /// Apart from the others, so that all pages of the tree come from one thread's heap.
     apply: Pool,
     reads: Pool,
+    /// The reads of pages. They are few, because each thread's heap keeps the mebibytes that a page has needed.
+    pages: Pool,
     /// Merges, unlinks, and whatever reads the whole map.
     long: Pool,
     /// How many more threads may read ahead.
@@ -45,29 +49,35 @@ struct Pools {
 
 struct Pool {
     name: &'static str,
-    /// Each with whether it has a task. `None` once the node has stopped.
+    /// With this many threads, a task waits behind another.
+    threads_max: usize,
+    /// `None` once the node has stopped.
     workers: Mutex<Option<Vec<PoolWorker>>>,
 }
 
 struct PoolWorker {
     tasks: Arc<WorkSender<Task>>,
-    is_busy: Arc<AtomicBool>,
+    /// How many tasks it has.
+    load: Arc<AtomicUsize>,
     end: WorkerEnd,
 }
 
 impl TableThreads {
     /// Starts no thread. At most `readers` threads read ahead for a batch of entries, beside the one that applies it.
     pub(in crate::node) fn new(shared: Arc<Shared>, readers: usize, pause: PauseRequest) -> Self {
-        let [apply, reads, long] = ["raftmap-apply", "raftmap-read", "raftmap-tables"]
-            .map(|name| Pool { name, workers: Mutex::new(Some(Vec::new())) });
+        let pool = |name, threads_max| Pool { name, threads_max, workers: Mutex::new(Some(Vec::new())) };
+        let [apply, reads, long] =
+            ["raftmap-apply", "raftmap-read", "raftmap-tables"].map(|name| pool(name, usize::MAX));
+        let pages = pool("raftmap-read", (readers / 4).max(2));
         let (spare_readers, is_stopping) = (readers.saturating_sub(1).into(), false.into());
-        Self(Arc::new(Pools { apply, reads, long, spare_readers, is_stopping, pause, shared }))
+        Self(Arc::new(Pools { apply, reads, pages, long, spare_readers, is_stopping, pause, shared }))
     }
 
     /// A thread for `job`, or for other work that reads the whole map. `None`: the process cannot have another, or the node stops.
     pub(in crate::node) fn reserve(&self, job: Option<&TableJob>) -> Option<Reserved> {
         let pool = match job {
             Some(TableJob::Apply(_)) => &self.0.apply,
+            Some(TableJob::Read { query, .. }) if reads_page(query) => &self.0.pages,
             Some(TableJob::Read { .. } | TableJob::Try { .. }) => &self.0.reads,
             Some(TableJob::Merge { .. } | TableJob::Sweep { .. } | TableJob::Discard(_)) | None => {
                 &self.0.long
@@ -79,9 +89,18 @@ impl TableThreads {
     /// Cancels the long jobs, and waits for all. Returns whether one has panicked.
     pub(in crate::node) fn join(&self) -> bool {
         self.0.is_stopping.store(true, Ordering::Relaxed);
-        let workers = [&self.0.apply, &self.0.reads, &self.0.long].map(|pool| lock(&pool.workers).take());
+        let workers = [&self.0.apply, &self.0.reads, &self.0.pages, &self.0.long]
+            .map(|pool| lock(&pool.workers).take());
         let ends: Vec<_> = workers.into_iter().flatten().flatten().map(|worker| worker.end).collect();
         ends.into_iter().fold(false, |has_panicked, end| end.join() | has_panicked)
+    }
+}
+
+fn reads_page(query: &Query) -> bool {
+    match query {
+        Query::Snapshot(request) => request.reads().1.is_some(),
+        Query::Select(select) => matches!(select.wanted, Wanted::Page(_)),
+        query => matches!(query, Query::Scan(_)),
     }
 }
 
@@ -144,26 +163,26 @@ impl Pool {
     fn reserve(&self, shared: &Arc<Shared>) -> Option<Reserved> {
         let mut workers = lock(&self.workers);
         let workers = workers.as_mut()?;
-        let idle = workers.iter().position(|worker| !worker.is_busy.load(Ordering::Acquire));
-        if idle.is_none() {
+        let load = |worker: &&PoolWorker| worker.load.load(Ordering::Acquire);
+        if workers.len() < self.threads_max && workers.iter().all(|worker| load(&worker) > 0) {
             workers.push(self.new_worker(shared.clone())?);
         }
-        let worker = idle.map_or(workers.last(), |at| workers.get(at)).filter(|it| it.tasks.has_thread())?;
-        worker.is_busy.store(true, Ordering::Relaxed);
+        let worker = workers.iter().min_by_key(load).filter(|worker| worker.tasks.has_thread())?;
+        worker.load.fetch_add(1, Ordering::Relaxed);
         Some(Reserved(worker.tasks.clone()))
     }
 
     fn new_worker(&self, shared: Arc<Shared>) -> Option<PoolWorker> {
-        let is_busy = Arc::new(AtomicBool::new(false));
-        let flag = is_busy.clone();
+        let load = Arc::<AtomicUsize>::default();
+        let count = load.clone();
         let run = move |task: Task| {
             let panicked = |_| Some(Input::Failed(StopReason::Thread("a job on the tables".into())));
             let input = std::panic::catch_unwind(std::panic::AssertUnwindSafe(task)).unwrap_or_else(panicked);
             // First, so that the job that this result leads to finds the thread.
-            flag.store(false, Ordering::Release);
+            count.fetch_sub(1, Ordering::Release);
             let _stopping = input.map(|input| shared.inbox.push(Lane::Own, input));
         };
         let (tasks, end) = worker::start(self.name, Threading::OnDemand, run).ok()?;
-        Some(PoolWorker { tasks: tasks.into(), is_busy, end })
+        Some(PoolWorker { tasks: tasks.into(), load, end })
     }
 }

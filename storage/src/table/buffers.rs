@@ -11,8 +11,8 @@ use bytes::Bytes;
 const SPARES_MAX: usize = 64;
 /// Buffers are a multiple of this long, so that similar blocks fit into each other's.
 const GRAIN: usize = 256;
-/// A longer buffer is not kept.
-pub(super) const BUFFER_BYTES_MAX: usize = 64 << 10;
+/// The most bytes of all spares.
+const SPARE_BYTES_MAX: usize = 4 << 20;
 
 /// Spare buffers. Clones share them.
 #[derive(Clone, Default)]
@@ -62,10 +62,10 @@ impl From<Buffer> for Bytes {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        if self.bytes.len() <= BUFFER_BYTES_MAX {
-            let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
-            let _oldest = (spares.len() == SPARES_MAX).then(|| spares.remove(0));
-            spares.push(std::mem::take(&mut self.bytes));
+        let mut spares = self.spares.0.lock().unwrap_or_else(PoisonError::into_inner);
+        spares.push(std::mem::take(&mut self.bytes));
+        while spares.len() > SPARES_MAX || spares.iter().map(Vec::len).sum::<usize>() > SPARE_BYTES_MAX {
+            spares.remove(0);
         }
     }
 }

@@ -10,10 +10,12 @@ use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
 
 use super::BLOCK_BYTES;
-use super::buffers::{BUFFER_BYTES_MAX, Buffer, Buffers, memory_of};
+use super::buffers::{Buffer, Buffers, memory_of};
 
 /// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
 const ENTRY_BYTES: u64 = 128;
+/// A longer value is not cached.
+const VALUE_BYTES_MAX: usize = 64 << 10;
 /// The number is fixed, so that the same reads leave the same blocks on every machine.
 const SHARDS: usize = 4;
 /// The share of the blocks that were used more than once. The rest holds what was read ahead for a batch of writes.
@@ -84,7 +86,7 @@ impl BlockCache {
 
     /// Long values are left to the operating system's cache.
     pub(super) fn insert(&self, kind: Kind, key: Key, bytes: Bytes) {
-        if kind == Kind::Data && bytes.len() > BUFFER_BYTES_MAX {
+        if kind == Kind::Data && bytes.len() > VALUE_BYTES_MAX {
             return;
         }
         let create = || {
