@@ -14,6 +14,8 @@ use crate::raft::Version;
 use crate::raft::membership::configuration::Address;
 use crate::raft::membership::request::WantedRole;
 
+const SCRUB_PERIOD: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
 /// All options of a node. [`Node::start`](crate::Node::start) also takes a plain [`NodeConfig`].
 ///
 /// A fourth member for a cluster of three:
@@ -44,6 +46,7 @@ pub struct NodeOptions {
     pub(crate) log_growth: LogGrowth,
     pub(crate) memory: Option<u64>,
     pub(crate) no_lead: bool,
+    pub(crate) scrub_period: Duration,
     /// `Some` for a private map: one that has no network, and no client outside this process.
     pub(crate) private: Option<OpenOptions>,
 }
@@ -130,6 +133,7 @@ impl NodeOptions {
             log_growth: LogGrowth::Fixed,
             memory: None,
             no_lead: false,
+            scrub_period: SCRUB_PERIOD,
             private: None,
         }
     }
@@ -189,6 +193,13 @@ impl NodeOptions {
     #[must_use]
     pub fn repair(self, repair: Repair) -> Self {
         Self { repair, ..self }
+    }
+
+    /// The running time in which the node reads all its tables once, to find damage that no read has met. The default is a
+    /// week, and at most 100 MiB are read in a second. Only a map that is larger than memory has tables.
+    #[must_use]
+    pub fn scrub_period(self, period: Duration) -> Self {
+        Self { scrub_period: period, ..self }
     }
 
     /// How long the startup check waits for voters that are down, before this node votes and acknowledges without their

@@ -23,9 +23,11 @@ mod places;
 mod private_time;
 mod quota;
 mod reads;
+mod repair;
 mod requests;
 mod responses;
 mod rounds;
+mod scrub;
 mod snapshots;
 mod spans;
 mod stages;
@@ -61,7 +63,10 @@ use self::private_time::PrivateTime;
 pub use self::private_time::{Anchor, WallClock};
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
+use self::repair::Repair;
 use self::rounds::{Queued, Rounds};
+use self::scrub::Scrub;
+pub use self::scrub::ScrubProgress;
 use self::snapshots::SnapshotState;
 use self::spans::OpenSpan;
 use self::stages::Stages;
@@ -108,6 +113,8 @@ pub struct ReplicaConfig {
     pub tables: TableSizes,
     /// Whether this node transfers leadership as soon as it can.
     pub no_lead: bool,
+    /// The time in which the scrub reads all tables; `None`: there is no scrub.
+    pub scrub_period: Option<Duration>,
 }
 
 /// The Raft core, the map and the pending requests of one member.
@@ -117,6 +124,8 @@ pub struct Replica {
     backlog: Backlog,
     tables: Tables,
     cold_reads: ColdReads,
+    scrub: Scrub,
+    repair: Repair,
     membership: Membership,
     evicted: Evicted,
     config: ReplicaConfig,
@@ -213,6 +222,8 @@ impl Replica {
             backlog: Backlog::default(),
             tables: Tables::new(config.tables, &map),
             cold_reads: ColdReads::default(),
+            scrub: Scrub::default(),
+            repair: Repair::default(),
             map,
             membership,
             watches,
@@ -524,6 +535,7 @@ impl Replica {
         self.snapshot.tick();
         self.backlog.tick();
         self.tables.tick();
+        self.tend_scrub(now, host);
         if self.waits_for_space() {
             self.waiting.fail_unapplied_reads(&Refusal::NoSpace, host);
         }

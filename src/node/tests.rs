@@ -72,6 +72,8 @@ pub(super) struct Tray {
     wall_ms: Option<u64>,
     /// Each anchor that was stored.
     anchors: Vec<Anchor>,
+    /// The content of `SCRUB`.
+    scrub_mark: super::tables::damage::ScrubMark,
 }
 
 impl Effects for Tray {
@@ -122,7 +124,10 @@ impl MembershipEffects for Tray {
     fn disconnect(&mut self, _peer: NodeId, _why: &str) {}
     fn ask_leader(&mut self, _question: Question) {}
     fn probe(&mut self, _address: Address) {}
-    fn store(&mut self, _file: StateFile) -> Result<(), NotStored> {
+    fn store(&mut self, file: StateFile) -> Result<(), NotStored> {
+        if let StateFile::Scrub(mark) = file {
+            self.scrub_mark = mark;
+        }
         Ok(())
     }
     fn delete_quarantine(&mut self) {}
@@ -365,6 +370,7 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         round_writes: 1,
         tables: super::tables::sizes::TableSizes::for_memory(None),
         no_lead: false,
+        scrub_period: None,
     }
 }
 

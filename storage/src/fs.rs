@@ -5,6 +5,7 @@
 
 use std::fmt;
 use std::io;
+use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -27,6 +28,9 @@ pub trait File: Send + Sync + 'static {
     /// `fdatasync`: everything written before this call is durable when it returns `Ok`. After an `Err` the state of those bytes
     /// is unknown, even if a later call returns `Ok`.
     fn sync_data(&self) -> io::Result<()>;
+
+    /// Asks the operating system to forget its copy of these synced bytes, so that the next read goes to the disk. Only a hint.
+    fn uncache(&self, _range: Range<u64>) {}
 
     /// The whole file as one read-only slice, without copying. The file must not shrink or change while any part of the slice
     /// exists.

@@ -17,8 +17,10 @@ pub const LEASES: &str = "LEASES";
 pub const LINEAGE: &str = "LINEAGE";
 /// The data directories of the node's peers.
 pub const PEERS: &str = "PEERS";
+/// How far the scrub of the tables has come.
+pub const SCRUB: &str = "SCRUB";
 
-pub(crate) const ALL: [&str; 7] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, LINEAGE, PEERS];
+pub(crate) const ALL: [&str; 8] = [CLOCK, CLUSTER, COMMIT, FENCED, LEASES, LINEAGE, PEERS, SCRUB];
 /// The fixed names of this crate's own files, but for the lock and the marker of a quarantine.
 pub(crate) const OF_LOG: [&str; 3] = [node_file::NAME, boots::FILE_NAME, forgot::NAME];
 

@@ -65,6 +65,14 @@ impl File for OsFile {
         sync::data(&self.0)
     }
 
+    #[cfg(target_os = "linux")]
+    fn uncache(&self, range: std::ops::Range<u64>) {
+        if let Some(length) = std::num::NonZeroU64::new(range.end.saturating_sub(range.start)) {
+            let _a_hint =
+                rustix::fs::fadvise(&self.0, range.start, Some(length), rustix::fs::Advice::DontNeed);
+        }
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         let mapped = map::map(self.0.try_clone()?)?;
         mapped.read(0, mapped.len())

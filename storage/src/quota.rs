@@ -90,6 +90,10 @@ impl<T: File, F: Fs> File for Bounded<T, F> {
         self.file.sync_data()
     }
 
+    fn uncache(&self, range: std::ops::Range<u64>) {
+        self.file.uncache(range);
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         self.file.map()
     }

@@ -206,6 +206,7 @@ fn a_directory_with_a_foreign_file_under_a_needed_name_is_refused_untouched() {
     let others = [
         "CLOCK",
         "LEASES",
+        "SCRUB",
         "damaged",
         "seg-0000000000000001.wal",
         "snap-0000000000000001-0000000000000001.snap",

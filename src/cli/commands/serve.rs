@@ -95,6 +95,9 @@ pub(crate) struct Args {
     /// Refuse to start from a damaged data directory, instead of rebuilding it from the other members
     #[arg(long, env = "RAFTMAP_NO_REPAIR")]
     no_repair: bool,
+    /// The running time in which all tables of a map that is larger than memory are read once, to find damage. Default: a week
+    #[arg(long, env = "RAFTMAP_SCRUB_PERIOD", value_name = "DURATION", value_parser = duration::parse_positive)]
+    scrub_period: Option<Duration>,
     /// How long the startup check waits for voters that are down: they may know that this data directory is stale. A restored
     /// node waits as long for its --join addresses. Default and minimum: twice --election-max
     #[arg(long, env = "RAFTMAP_STARTUP_WAIT", alias = "roll-call", value_name = "DURATION", value_parser = duration::parse_positive)]
@@ -315,6 +318,9 @@ impl Args {
         }
         if self.no_repair {
             options = options.repair(Repair::Never);
+        }
+        if let Some(period) = self.scrub_period {
+            options = options.scrub_period(period);
         }
         if let Some(wait) = self.startup_wait {
             options = options.startup_wait(wait);

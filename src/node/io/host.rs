@@ -161,7 +161,7 @@ impl<F: Fs> MembershipEffects for LiveHost<F> {
             StateFile::Commit { mark, .. } if self.peers.is_none() => {
                 self.jobs.store(StateFile::Commit { mark, sync: false });
             }
-            StateFile::Commit { .. } | StateFile::Peers(_) => self.jobs.store(file),
+            StateFile::Commit { .. } | StateFile::Peers(_) | StateFile::Scrub(_) => self.jobs.store(file),
         }
         Ok(())
     }

@@ -4,13 +4,14 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use raftmap_storage::fs::{File, Fs, read_exact_at, write_all_at};
-use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, LINEAGE, PEERS};
+use raftmap_storage::names::{CLUSTER, COMMIT, FENCED, LINEAGE, PEERS, SCRUB};
 use raftmap_storage::types::DiskId;
 use raftmap_storage::{DirGuard, disk_of};
 
 use crate::node::membership::files::{self, ClusterRecord, FILE_BYTES_MAX, NotStored, PeerStarts, StateFile};
 use crate::node::membership::lineage::Lineage;
 use crate::node::stop::chain;
+use crate::node::tables::damage::ScrubMark;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::CommitMark;
 
@@ -55,10 +56,16 @@ impl<F: Fs> StateFiles<F> {
         }))
     }
 
+    /// The mark in `SCRUB`. Without one, a pass begins.
+    pub(in crate::node) fn scrub_mark(&self) -> ScrubMark {
+        let found = read(&self.fs, &self.dir, SCRUB).ok().flatten().and_then(|it| files::decode_scrub(&it));
+        found.filter(|(disk, _)| *disk == self.disk).map(|(_, mark)| mark).unwrap_or_default()
+    }
+
     /// Writes one file.
     ///
     /// # Errors
-    /// See [`NotStored`]. Nothing depends on `COMMIT` and `PEERS`: a failure there is only logged.
+    /// See [`NotStored`]. Nothing depends on `COMMIT`, `PEERS` and `SCRUB`: a failure there is only logged.
     pub fn store(&self, file: &StateFile) -> Result<(), NotStored> {
         let (name, written) = match file {
             StateFile::Cluster(record) => return self.replace_durably(CLUSTER, &record.encode(self.disk)),
@@ -66,7 +73,12 @@ impl<F: Fs> StateFiles<F> {
                 return self.replace_durably(FENCED, &files::encode_fenced(self.disk, why));
             }
             StateFile::Lineage(lineage) => return self.replace_durably(LINEAGE, &lineage.encode(self.disk)),
-            StateFile::Commit { mark, sync } => (COMMIT, self.mark_commit(*mark, *sync)),
+            StateFile::Commit { mark, sync } => {
+                (COMMIT, self.overwrite(COMMIT, &files::encode_commit(self.disk, *mark), *sync))
+            }
+            StateFile::Scrub(mark) => {
+                (SCRUB, self.overwrite(SCRUB, &files::encode_scrub(self.disk, mark), mark.suspect.is_some()))
+            }
             // No fsync of the directory: a failure is reported only once, and the log writer must be the one to see it.
             StateFile::Peers(peers) => (PEERS, self.replace(PEERS, &files::encode_peers(peers))),
         };
@@ -155,14 +167,14 @@ impl<F: Fs> StateFiles<F> {
         self.fs.persist(temp, &self.dir.join(name)).map(drop)
     }
 
-    fn mark_commit(&self, mark: CommitMark, sync: bool) -> io::Result<()> {
-        let bytes = files::encode_commit(self.disk, mark);
-        let file = match self.fs.open(&self.dir.join(COMMIT), true) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.replace(COMMIT, &bytes),
+    /// Writes a file of a fixed length in place, once it exists.
+    fn overwrite(&self, name: &str, bytes: &[u8], sync: bool) -> io::Result<()> {
+        let file = match self.fs.open(&self.dir.join(name), true) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return self.replace(name, bytes),
             file => file?,
         };
         self.guard.check()?;
-        write_all_at(&file, &bytes, 0)?;
+        write_all_at(&file, bytes, 0)?;
         if sync { file.sync_data() } else { Ok(()) }
     }
 }

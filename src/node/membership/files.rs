@@ -1,16 +1,18 @@
 //! The state files beside the log, and their encoding. `storage/FORMAT.md` has their layout.
 //!
-//! `CLUSTER`, `COMMIT`, `FENCED` and `LINEAGE` contain a disk id, and are ignored in any other data directory: released versions leave them
+//! `CLUSTER`, `COMMIT`, `FENCED`, `LINEAGE` and `SCRUB` contain a disk id, and are ignored in any other data directory: released versions leave them
 //! behind when they quarantine a log.
 
 use std::collections::BTreeMap;
 
+use raftmap_storage::table::TableName;
 use raftmap_storage::types::{DiskId, Entry, NodeId, Position};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::lineage::Lineage;
 use crate::codec;
+use crate::node::tables::damage::{Place, ScrubMark};
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::cluster::{CommitMark, Init};
 
@@ -21,6 +23,7 @@ pub const FILE_BYTES_MAX: usize = 32 * 1024;
 const CLUSTER: &[u8] = b"RAFTCLUS\x01\0\0\0";
 const COMMIT: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS: &[u8] = b"RAFTPEER\x01\0\0\0";
+const SCRUB: &[u8] = b"RAFTSCRB\x01\0\0\0";
 /// `FENCED` is text, for the operator who decides whether to delete it.
 const FENCED: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
@@ -46,6 +49,8 @@ pub enum StateFile {
     },
     /// `PEERS`: written in the background.
     Peers(PeerStarts),
+    /// `SCRUB`: written in the background, and synced if it has a suspect.
+    Scrub(ScrubMark),
 }
 
 /// Why a file was not written.
@@ -122,6 +127,26 @@ pub fn decode_commit(bytes: &[u8]) -> Option<(DiskId, CommitMark)> {
     let (term, checksum) = rest.split_first_chunk()?;
     let position = Position::new(u64::from_le_bytes(*index), u64::from_le_bytes(*term));
     Some((DiskId(*disk), CommitMark { position, checksum: u32::from_le_bytes(checksum.try_into().ok()?) }))
+}
+
+/// The bytes of `SCRUB` in the data directory `disk`.
+pub fn encode_scrub(disk: DiskId, mark: &ScrubMark) -> Vec<u8> {
+    let numbers = |Place { table, offset }| [table.after, table.through, offset];
+    let all = [mark.until].into_iter().chain(numbers(mark.next)).chain(mark.suspect.map_or([0; 3], numbers));
+    sealed([SCRUB, &disk.0, &all.flat_map(u64::to_le_bytes).collect::<Vec<_>>()].concat())
+}
+
+/// The data directory that `SCRUB` names, and the mark. `None`: the file is torn or corrupt.
+pub fn decode_scrub(bytes: &[u8]) -> Option<(DiskId, ScrubMark)> {
+    let (disk, rest) = unsealed(bytes, SCRUB)?.split_first_chunk()?;
+    let (numbers, []) = rest.as_chunks() else { return None };
+    let numbers = <[[u8; 8]; 7]>::try_from(numbers).ok()?.map(u64::from_le_bytes);
+    let place = |at: usize| Place {
+        table: TableName { after: numbers[at], through: numbers[at + 1] },
+        offset: numbers[at + 2],
+    };
+    let suspect = Some(place(4)).filter(|place| place.table.through > 0);
+    Some((DiskId(*disk), ScrubMark { until: numbers[0], next: place(1), suspect }))
 }
 
 /// The bytes of `FENCED` in the data directory `disk`.
@@ -228,6 +253,18 @@ pub(in crate::node) mod tests {
         let golden =
             format!("52414654434f4d4d01000000{}090000000000000003000000000000000d0c0b0a", "d1".repeat(16));
         check(&encode_commit(DISK, MARK), &golden, decode_commit, (DISK, MARK));
+    }
+
+    #[test]
+    fn scrub_has_these_bytes() {
+        let place =
+            |first| Place { table: TableName { after: first, through: first + 1 }, offset: first + 2 };
+        let (head, disk) = ("524146545343524201000000", "d1".repeat(16));
+        for (suspect, numbers) in [(Some(place(5)), [1, 2, 3, 4, 5, 6, 7]), (None, [1, 2, 3, 4, 0, 0, 0])] {
+            let mark = ScrubMark { until: 1, next: place(2), suspect };
+            let golden = numbers.map(|number| format!("0{number}00000000000000")).concat();
+            check(&encode_scrub(DISK, &mark), &format!("{head}{disk}{golden}"), decode_scrub, (DISK, mark));
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ use super::watches::Watches;
 use super::{Host, Job, Replica};
 use crate::kv::{Effect, Outcome};
 use crate::node::stop::{StopReason, chain};
+use crate::node::tables::damage::Damage;
 use crate::node::tables::jobs::{TableJob, stop_reason};
 use crate::raft::RoleKind;
 use crate::raft::entry::{self, Kind};
@@ -173,11 +174,15 @@ impl Replica {
                 host.start(Job::Discard { map: late.map });
             }
             Err(BatchError::Entry(fault)) => return Err(fault),
-            Err(BatchError::Table(error)) if error.is_damage() => return Err(stop_reason(&error)),
             Err(BatchError::Table(error)) => {
+                self.backlog.pause = RETRY_TICKS;
+                if let Some(damage) = Damage::of_read(&error) {
+                    sometimes!("a batch of entries met damage");
+                    self.fail_on(damage, host);
+                    return self.check_fault();
+                }
                 sometimes!("a batch of entries failed to read a table");
                 tracing::warn!(error = chain(&error), "entries could not be applied; trying again");
-                self.backlog.pause = RETRY_TICKS;
             }
         }
         Ok(())

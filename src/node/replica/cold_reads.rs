@@ -11,7 +11,8 @@ use super::{Asker, Host, Job, Replica, Timed};
 use crate::clerk::machine::{Lent, LentClock};
 use crate::kv::{self, Growth, ReadResult, WatchResponse};
 use crate::node::stop::chain;
-use crate::node::tables::jobs::{TableJob, stop_reason};
+use crate::node::tables::damage::Damage;
+use crate::node::tables::jobs::TableJob;
 use crate::wire::client::{Answer, Query, Refusal, Response};
 
 /// The requests whose reads are out, by ticket.
@@ -98,7 +99,7 @@ impl Replica {
         let Some(pending) = self.cold_reads.out.remove(&ticket) else { return };
         let asker = pending.asker();
         let body = match (pending, result) {
-            (_, Err(error)) => Err(self.refusal_for(&error)),
+            (_, Err(error)) => Err(self.refusal_for(&error, host)),
             (Pending::Mirror(_, changes), Ok(Some(Answer::Page { page, .. }))) => {
                 Ok(Answer::WatchResponse(Box::new(WatchResponse { page: Some(page), ..*changes })))
             }
@@ -138,15 +139,15 @@ impl Replica {
         let Some(Pending::Write(origin, request)) = self.cold_reads.out.remove(&ticket) else { return };
         match result {
             Ok(growth) => self.propose_tried(now, origin, *request, growth, host),
-            Err(error) => reply(origin.asker, Err(self.refusal_for(&error)), host),
+            Err(error) => reply(origin.asker, Err(self.refusal_for(&error, host)), host),
         }
     }
 
-    /// Damage stops the node. After any other failure the client tries again.
-    fn refusal_for(&mut self, error: &TableError) -> Refusal {
-        if error.is_damage() {
-            self.fault = Some(stop_reason(error));
-            return Refusal::Stopping;
+    /// The client tries again.
+    fn refusal_for(&mut self, error: &TableError, host: &mut impl Host) -> Refusal {
+        if let Some(damage) = Damage::of_read(error) {
+            self.fail_on(damage, host);
+            return if self.fault.is_some() { Refusal::Stopping } else { Refusal::Busy };
         }
         sometimes!("a cold read failed");
         tracing::warn!(error = chain(error), "a table could not be read; the client tries again");

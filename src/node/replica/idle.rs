@@ -42,7 +42,7 @@ impl Replica {
             .map(|ticks| Some(ticks?.min(SLEEP_TICKS_MAX)));
         counted
             .into_iter()
-            .chain([self.clock_sleep().map(ticks)])
+            .chain([self.clock_sleep().map(ticks), self.scrub_acts_in()])
             .flatten()
             .min()
             .map_or(u32::MAX, |ticks| ticks.max(1))

@@ -21,6 +21,12 @@ pub(super) struct Counts {
     pub(super) merges: u64,
     /// Queries that a job has read from tables.
     pub(super) cold_reads: u64,
+    pub(super) scrubbed_bytes: u64,
+    pub(super) scrub_passes: u64,
+    /// How often an intact map was found to be damaged.
+    pub(super) damage_found: u64,
+    /// How often a damaged table was replaced.
+    pub(super) repairs: u64,
     writes: u64,
     write_batches: u64,
     transactions: u64,

@@ -235,6 +235,14 @@ impl Replica {
             TableEvent::Read(ticket, result) => self.cold_read_ended(now, ticket, result, host),
             TableEvent::Tried(ticket, result) => self.trial_ended(now, ticket, result, host),
             TableEvent::Merged(inputs, merged) => self.merged(inputs, merged, host),
+            TableEvent::Scrubbed(result) => self.scrubbed(result, host),
+            TableEvent::Damaged(damage, result) => {
+                match damage.is_missing {
+                    true => _ = self.note_damage(damage, host),
+                    false => self.fail_on(damage, host),
+                }
+                result.into_iter().for_each(|result| self.on_table_event(now, *result, host));
+            }
             TableEvent::Swept { room, is_complete } => {
                 if !is_complete {
                     self.tables.sweep_later();
@@ -266,6 +274,7 @@ impl Replica {
     #[inline]
     pub(super) fn tend_tables(&mut self, host: &mut impl Host) {
         if self.tables.has_files || self.tables.wants_sweep {
+            self.tend_repair();
             self.sweep(host);
             self.start_merges(host);
         }

@@ -8,6 +8,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use raftmap_storage::table::TableError;
 use raftmap_storage::types::ClusterId;
 
 use super::jobs::configuration_bytes;
@@ -15,6 +16,7 @@ use crate::kv::{Chunks, Image, ReadResult};
 use crate::node::host::Asker;
 use crate::node::replica::ClientId;
 use crate::node::shared::Shared;
+use crate::node::stop::chain;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, PART_BYTES, Refusal, Response};
 
@@ -99,14 +101,23 @@ fn give_out(holder: ClientId, image: Image, wanted: &Receiver<(Asker, u64)>, sha
     while shared.clients.has(holder) && asked.elapsed() < parts.timeout() {
         match wanted.recv_timeout(LOOK) {
             Ok((Asker { client, id }, offset)) => {
-                let body =
-                    parts.at(offset).unwrap_or_else(|error| Err(super::jobs::refusal_for(&error, shared)));
+                let body = parts.at(offset).unwrap_or_else(|error| Err(refusal_for(&error, shared)));
                 shared.clients.reply(client, Response { id, body });
                 asked = Instant::now();
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
         }
+    }
+}
+
+/// After damage no retry of the part can succeed.
+fn refusal_for(error: &TableError, shared: &Shared) -> Refusal {
+    match super::jobs::reports_damage(error, shared) {
+        true => {
+            Refusal::BadRequest { what: format!("this copy of the map cannot be read: {}", chain(error)) }
+        }
+        false => Refusal::Busy,
     }
 }
 

@@ -31,6 +31,7 @@ use crate::node::membership::files::StateFile;
 use crate::node::replica::{Input, Job};
 use crate::node::shared::{CloseOnDrop, Shared, lock};
 use crate::node::stop::{StopReason, chain};
+use crate::node::tables::damage::Damage;
 use crate::node::tables::jobs::{Runner, TableEvent, TableJob, stop_reason, stops_node};
 use crate::node::tables::threads::TableThreads;
 use crate::raft::Incarnation;
@@ -224,7 +225,10 @@ impl<F: Fs> Running<F> {
                     Ok(digest) => {
                         digest.map(|digest| Answer::Digest { applied, digest }).ok_or(Refusal::Stopping)
                     }
-                    Err(error) => Err(refusal_for(&error, shared)),
+                    Err(error) => {
+                        reports_damage(&error, shared);
+                        Err(Refusal::Busy)
+                    }
                 };
                 drop(image);
                 self.digests.fetch_sub(1, Ordering::Relaxed);
@@ -247,13 +251,10 @@ impl<F: Fs> Running<F> {
     }
 }
 
-/// The response to a request that could not read the whole map. Damage stops the node.
-pub(super) fn refusal_for(error: &TableError, shared: &Shared) -> Refusal {
-    if !error.is_damage() {
-        return Refusal::Busy;
-    }
-    shared.stop_for(stop_reason(error));
-    Refusal::Stopping
+/// Tells the replica of damage that a request for the whole map has met. Returns whether it is damage.
+pub(super) fn reports_damage(error: &TableError, shared: &Shared) -> bool {
+    let report = |damage| shared.inbox.push(Lane::Own, Input::Tables(TableEvent::Damaged(damage, None)));
+    Damage::of_read(error).map(report).is_some()
 }
 
 fn start_reader<F: Fs>(

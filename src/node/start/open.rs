@@ -357,6 +357,9 @@ fn open_unless_given_way<F: Fs>(
     let mut replica = Replica::new(raft, map, membership, sealed, snapshot, replica_config(options, sizes));
     replica.set_disk_bytes(wal.disk_bytes());
     replica.found_tables(tables.room(), has_built_table);
+    if replica.map().has_tables() {
+        replica.resume_scrub(files.scrub_mark());
+    }
     if let Some(private) = &options.private {
         let status = replica.raft().status();
         let wall_clock =
@@ -414,6 +417,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         },
         tables: sizes.tables,
         no_lead: options.no_lead,
+        scrub_period: Some(options.scrub_period).filter(|_| !options.is_read_only()),
     }
 }
 

@@ -1,9 +1,12 @@
 //! The jobs on tables, and their results. The node's threads and the simulator run the same code.
 
+use std::ops::Range;
+
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{Table, TableDir, Tombstones};
 
+use super::damage::Damage;
 use crate::clerk::machine::Lent;
 use crate::kv::{self, Frozen, Growth, ReadResult, StateMachine};
 use crate::node::host::Input;
@@ -54,6 +57,13 @@ pub enum TableJob {
         /// The size that the block cache is to have.
         cache_bytes: u64,
     },
+    /// Check a range of a table's file, and report [`TableEvent::Scrubbed`]. One runs at a time.
+    Scrub {
+        /// The table.
+        table: Table,
+        /// The bytes.
+        range: Range<u64>,
+    },
     /// Free a tree whose table is written.
     Discard(Frozen),
 }
@@ -78,6 +88,10 @@ pub enum TableEvent {
         /// Whether all obsolete tables are unlinked.
         is_complete: bool,
     },
+    /// See [`TableJob::Scrub`].
+    Scrubbed(ReadResult<()>),
+    /// A job that reads many tables has met damage. If it has a result for the replica, that is the second field.
+    Damaged(Damage, Option<Box<TableEvent>>),
 }
 
 /// What a job may ask of the thread that runs it.
@@ -106,17 +120,18 @@ impl TableJob {
             Self::Merge { inputs, recorded, tombstones } => {
                 match dir.merge(&inputs, recorded, tombstones, runner.merge_step()) {
                     Ok(merged) => TableEvent::Merged(inputs, merged),
-                    Err(error) if stops_node(&error) => return Some(Input::Failed(stop_reason(&error))),
-                    Err(error) => {
-                        tracing::warn!(error = chain(&error), "tables could not be merged; trying again");
-                        TableEvent::Merged(inputs, None)
-                    }
+                    Err(error) => return Some(merge_failed(inputs, &error)),
                 }
             }
             Self::Sweep { recorded, needs_tables, retired, cache_bytes } => {
+                let mut damage = None;
                 let is_complete = match dir.unlink_obsolete(recorded, needs_tables) {
                     Ok(is_complete) => is_complete,
                     Err(error) if error.is_final() => return Some(Input::Failed(stop_reason(&error))),
+                    Err(error @ SnapshotError::Missing { .. }) => {
+                        damage = Damage::of(&error);
+                        true
+                    }
                     Err(error) => {
                         tracing::warn!(
                             error = chain(&error),
@@ -127,15 +142,41 @@ impl TableJob {
                 };
                 drop(retired);
                 dir.cache().resize(cache_bytes);
-                TableEvent::Swept { room: dir.room(), is_complete }
+                let swept = TableEvent::Swept { room: dir.room(), is_complete };
+                match damage {
+                    Some(damage) => TableEvent::Damaged(damage, Some(swept.into())),
+                    None => swept,
+                }
             }
+            Self::Scrub { table, range } => TableEvent::Scrubbed(table.scrub(range)),
             Self::Discard(_frozen) => return None,
         };
         Some(Input::Tables(event))
     }
 }
 
-/// Whether the disk has failed, or a table is damaged. A damaged table is never skipped: older values would return.
+fn merge_failed(inputs: Vec<Table>, error: &SnapshotError) -> Input {
+    let is_input = |damage: &Damage| inputs.iter().any(|table| damage.is_in(table.name()));
+    Input::Tables(match Damage::of(error).filter(is_input) {
+        Some(damage) => TableEvent::Damaged(damage, Some(TableEvent::Merged(inputs, None).into())),
+        // A sweep would take a result that was damaged at birth for the replacement of its inputs. A start does not.
+        None if stops_node(error) => return Input::Failed(stop_reason(error)),
+        None => {
+            tracing::warn!(error = chain(error), "tables could not be merged; trying again");
+            TableEvent::Merged(inputs, None)
+        }
+    })
+}
+
+/// What the replica must learn of a failure to read the whole map.
+pub fn input_for(error: &SnapshotError) -> Option<Input> {
+    match Damage::of(error) {
+        Some(damage) => Some(Input::Tables(TableEvent::Damaged(damage, None))),
+        None => stops_node(error).then(|| Input::Failed(stop_reason(error))),
+    }
+}
+
+/// Whether the disk has failed, or a file is damaged.
 pub fn stops_node(error: &SnapshotError) -> bool {
     error.is_final() || matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
 }

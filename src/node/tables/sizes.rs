@@ -49,6 +49,8 @@ pub struct TableSizes {
     pub batch_keys: usize,
     /// The most appends and clears in a span. A span is applied as a whole, and each of them may put a mebibyte into the tree.
     pub amplifying_writes: usize,
+    /// The bytes that one step of the scrub reads.
+    pub scrub_bytes: u64,
     /// Whether the sizes follow the node's memory when its limit changes.
     pub follows_memory: bool,
     /// Whether tables are merged.
@@ -76,6 +78,7 @@ impl TableSizes {
                 .map_or(READERS_MAX, |it| (it / MEMORY_PER_READER).clamp(2, READERS_MAX as u64) as usize),
             batch_keys: (share / CACHE_PER_BATCH_KEY).clamp(64, 1_024) as usize,
             amplifying_writes: (tree_bytes >> 22).clamp(2, 16) as usize,
+            scrub_bytes: 1 << 20,
             follows_memory: memory.is_some(),
             merges: true,
         }

@@ -79,9 +79,13 @@ impl TableThreads {
             Some(TableJob::Apply(_)) => &self.0.apply,
             Some(TableJob::Read { query, .. }) if reads_page(query) => &self.0.pages,
             Some(TableJob::Read { .. } | TableJob::Try { .. }) => &self.0.reads,
-            Some(TableJob::Merge { .. } | TableJob::Sweep { .. } | TableJob::Discard(_)) | None => {
-                &self.0.long
-            }
+            Some(
+                TableJob::Merge { .. }
+                | TableJob::Sweep { .. }
+                | TableJob::Scrub { .. }
+                | TableJob::Discard(_),
+            )
+            | None => &self.0.long,
         };
         pool.reserve(&self.0.shared)
     }

@@ -1,5 +1,7 @@
 //! Replicas whose maps have tables on model disks. The tests run the jobs, or hold them back.
 
+mod scrub;
+
 use std::path::Path;
 
 use raftmap_storage::fs::Fs;
@@ -59,10 +61,14 @@ struct Large {
 
 impl Large {
     fn alone(tables: TableSizes) -> Self {
+        Self::alone_with(|config| ReplicaConfig { tables, ..config })
+    }
+
+    fn alone_with(adjust: impl FnOnce(ReplicaConfig) -> ReplicaConfig) -> Self {
         let (limits, membership) = (Limits::default(), Membership { voters: [NodeId(1)].into() });
         let raft = Config { max_protocol: Version::V4, ..raft_config(1, MAX_RAFT_STATE) };
         let raft = Raft::new(raft, log_that_was_found((1, 0), &membership, limits)).expect("valid");
-        let config = ReplicaConfig { tables, ..replica_config(&membership, MAX_RAFT_STATE) };
+        let config = adjust(ReplicaConfig { tables: sizes(), ..replica_config(&membership, MAX_RAFT_STATE) });
         Self::of(World::of(vec![replica_of(&Plan::empty(1).on(0).speaking(1), raft, limits, config)]))
     }
 

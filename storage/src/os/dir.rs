@@ -246,6 +246,10 @@ impl<T: File> File for DirFile<T> {
         self.file().sync_data()
     }
 
+    fn uncache(&self, range: std::ops::Range<u64>) {
+        self.file().uncache(range);
+    }
+
     fn map(&self) -> io::Result<Bytes> {
         self.file().map()
     }

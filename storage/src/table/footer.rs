@@ -72,7 +72,7 @@ impl Footer {
     }
 
     /// Reads and checks both ends of a file of `length` bytes.
-    pub(super) fn read(file: &impl File, path: &Path, length: u64) -> Result<Self, SnapshotError> {
+    pub(super) fn read(file: &(impl File + ?Sized), path: &Path, length: u64) -> Result<Self, SnapshotError> {
         let read = |buffer: &mut [u8], offset| {
             media::read(file, buffer, offset).map_err(|failure| SnapshotError::read(path, offset, failure))
         };

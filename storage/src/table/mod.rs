@@ -14,6 +14,7 @@
 //! | `cache`     | [`BlockCache`]                                                     |
 //! | `buffers`   | the memory of its blocks                                           |
 //! | `removed`   | [`RemovedRange`]: notes that let a scan jump over removed pairs    |
+//! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
 //! | `merge`     | the newest record of each key in several tables                    |
 //! | `name`      | [`TableName`], and which tables make up a snapshot                 |
 //! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
@@ -28,6 +29,7 @@ mod merge;
 mod name;
 mod read;
 mod removed;
+mod scrub;
 #[cfg(test)]
 mod tests;
 mod write;

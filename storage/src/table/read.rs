@@ -258,6 +258,19 @@ impl Table {
         crate::fs::read_exact_at(&*self.0.file, buffer, offset).is_ok()
     }
 
+    pub(super) fn uncache(&self, range: std::ops::Range<u64>) {
+        self.0.file.uncache(range);
+    }
+
+    /// Reads again what the open has read outside of blocks.
+    pub(super) fn check_ends(&self) -> Result<(), TableError> {
+        let Shared { file, path, length, .. } = &*self.0;
+        match file.len().map_err(|error| SnapshotError::io(READ, path, error))? {
+            found if found == *length => Ok(Footer::read(&**file, path, found).map(drop)?),
+            found => Err(self.damaged(found.min(*length), "the file's length has changed")),
+        }
+    }
+
     /// What was decoded from `block`.
     #[inline]
     pub(super) fn well_formed<T>(&self, block: &Block, decoded: Option<T>) -> Result<T, TableError> {

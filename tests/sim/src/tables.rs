@@ -73,6 +73,7 @@ pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
         readers: dice.pick(&[1, 2, 4]),
         batch_keys: dice.pick(&[1, 4, 1_024]),
         amplifying_writes: 16,
+        scrub_bytes: 700,
         follows_memory: false,
         merges: true,
     }

@@ -37,6 +37,12 @@ fn unless_damaged<T>(result: Result<T, TableError>) -> Option<T> {
     result.inspect_err(|error| assert!(error.is_damage(), "{error}")).ok()
 }
 
+/// Scrubs the whole table in steps of this many bytes. Returns whether no damage was reported.
+fn scrubs(table: &Table, bytes: u64) -> bool {
+    let mut starts = (0..table.file_bytes()).step_by(bytes as usize);
+    starts.all(|start| unless_damaged(table.scrub(start..start + bytes)).is_some())
+}
+
 impl Sample {
     /// Has both parts, values in blocks and apart, and the keys with an even number. The empty cache makes each read one of the
     /// file.
@@ -104,7 +110,7 @@ impl Sample {
     }
 
     /// Makes every kind of read. Returns for each whether it has reported no damage.
-    fn read(&self, table: &Table, when: &str) -> [bool; 5] {
+    fn read(&self, table: &Table, when: &str) -> [bool; 6] {
         let parts = [Part::Pairs, Part::Tombstones];
         let scans = |direction, start| parts.map(|part| self.scan(table, (part, direction), start, when));
         let _from_the_middle =
@@ -116,13 +122,14 @@ impl Sample {
             scans(Direction::Descending, u8::MAX) == [true; 2],
             unless_damaged(merged.for_each(|| false, |_| Ok(()))).is_some(),
             unless_damaged(table.verify().map_err(TableError::from)).is_some(),
+            scrubs(table, 150),
         ]
     }
 
     /// Returns whether it is the open that reports the damage.
     fn is_refused(&self, when: &str) -> bool {
         match self.dir.open(NAME) {
-            Ok(table) => assert_eq!(self.read(&table, when), [false; 5], "{when}: not reported"),
+            Ok(table) => assert_eq!(self.read(&table, when), [false; 6], "{when}: not reported"),
             Err(SnapshotError::Damaged { path, .. }) if path == self.path => return true,
             Err(error) => panic!("{when}: {error}"),
         }
@@ -131,7 +138,7 @@ impl Sample {
 
     /// Unless all are wanted, one bit of each byte has its turn.
     fn flip_all(&self) {
-        assert_eq!(self.read(&self.dir.open(NAME).unwrap(), "intact"), [true; 5]);
+        assert_eq!(self.read(&self.dir.open(NAME).unwrap(), "intact"), [true; 6]);
         let (mut flips, mut refused) = (0, 0);
         for (byte, bit) in (0..self.bytes().len()).flat_map(|byte| (0..8).map(move |bit| (byte, bit))) {
             if exhaustive() || usize::from(bit) == byte % 8 {
@@ -187,6 +194,22 @@ fn a_table_that_is_cut_short_while_it_is_open_gives_no_wrong_result() {
     for length in (0..length).rev() {
         sample.fs.damage(&sample.path, |bytes| bytes.pop().is_some());
         let sound = sample.read(&table, &format!("{length} bytes"));
-        assert!(length > 500 || sound == [false; 5], "{length} bytes: not reported");
+        assert!(length > 500 || sound == [false; 6], "{length} bytes: not reported");
     }
+}
+
+#[test]
+fn a_scrub_finds_each_byte_that_changes_while_the_table_is_open() {
+    let sample = Sample::new(64);
+    let (table, mut bytes) = (sample.dir.open(NAME).unwrap(), sample.bytes());
+    for byte in 0..bytes.len() {
+        assert!(sample.fs.flip(&sample.path, byte, 0));
+        let step = [7, 64, 500, 1 << 20][byte % 4];
+        assert!(!scrubs(&table, step), "byte {byte}, in steps of {step}");
+        assert!(sample.fs.flip(&sample.path, byte, 0));
+    }
+    assert!(scrubs(&table, 7));
+    bytes.push(0);
+    sample.fs.damage(&sample.path, |file| std::mem::replace(file, bytes.clone()) != bytes);
+    assert!(!scrubs(&table, 500), "the next open would not find the footer");
 }
