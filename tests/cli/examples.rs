@@ -87,6 +87,12 @@ fn changes_are_printed_and_reads_are_chosen() {
         let measured = map.call(&["bench", "--op", op, "--clients", "2", "--seconds", "1", "--json"]).json();
         assert_eq!((&measured["op"], &measured["errors"]), (&json!(op), &json!(0)), "{measured}");
     }
+    let load = ["bench", "--order", "sequential", "--keys", "20", "--clients", "3", "--prefix", "l/"];
+    let loaded = map.call(&[&load[..], &["--seconds", "600", "--json"]].concat()).code(0).json();
+    assert_eq!(loaded["operations"], 20);
+    assert_eq!(map.call(&["scan", "l/"]).code(0).text().lines().count(), 20);
+    let digests = map.call(&["status", "--digests"]).code(0).json();
+    assert_eq!(digests["nodes"][0]["digest"].as_str().map(str::len), Some(64), "{digests}");
 }
 
 #[test]

@@ -6,6 +6,7 @@ pub(super) mod calls;
 pub(super) mod cert;
 pub(super) mod check;
 pub(super) mod completions;
+mod digests;
 pub(super) mod export;
 pub(super) mod import;
 pub(super) mod init;

@@ -37,6 +37,9 @@ pub(crate) struct Args {
     /// Exit with 1 unless every server is ready; the same verdict as /readyz
     #[arg(long)]
     ready: bool,
+    /// Print each server's applied index and the digest of its map instead, as JSON
+    #[arg(long, hide = true, conflicts_with = "ready")]
+    digests: bool,
     #[command(flatten)]
     cluster: Cluster,
 }
@@ -76,6 +79,9 @@ async fn ask_address(server: Address, address: SocketAddr, cluster: Cluster) -> 
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     // Fail early on an unusable identity, instead of reporting every server as unreachable.
     args.cluster.connect()?;
+    if args.digests {
+        return super::digests::run(&args.cluster).await;
+    }
     let mut rows = ask(args.cluster.servers()?, &args.cluster).await?;
     let moved = moved(&rows);
     rows.extend(ask(moved, &args.cluster).await?);

@@ -3,9 +3,11 @@
 //! Clients share `Clerk`s, and so sessions. Each client records its own latencies, which are merged at the end.
 
 mod histogram;
+mod keys;
 mod recipes;
 mod stages;
 mod target;
+mod zipfian;
 
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -14,11 +16,13 @@ use raftmap::{Clerk, Error};
 use serde_json::{Value, json};
 
 use self::histogram::Histogram;
+use self::keys::{Numbers, Order};
 use self::recipes::Work;
 use self::stages::Stages;
 use self::target::Target;
 
 use super::calls::Cluster;
+use crate::cli::args::duration;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::random::Random;
 use crate::cli::terminal::output::{self, Style};
@@ -28,6 +32,7 @@ const CLIENTS_PER_CLERK: u32 = 8;
 const LEADER_WAIT: Duration = Duration::from_secs(10);
 /// Unmeasured time at the start, in which connections and sessions are opened.
 const WARM_UP: Duration = Duration::from_secs(1);
+const WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
 const AFTER_ERROR: Duration = Duration::from_millis(10);
 /// The TTL of `put-for`: no key expires during a usual run.
@@ -69,8 +74,8 @@ impl Op {
 }
 
 const HELP: &str = "\
-Keys are `key-%012d`, chosen at random by each client; numbers, locks and watched keys have the prefix `bench/`. Measuring \
-starts after waiting up to 10 s for a leader, and a 1 s warm-up. An error rate above 1% gives exit code 4.
+Keys are `key-%012d`, chosen by --order; numbers, locks and watched keys have the prefix `bench/`. Measuring \
+starts after waiting up to 10 s for a leader, and the warm-up. An error rate above 1% gives exit code 4.
 
 The leader's metrics break a write's latency into stages: waiting in its inbox (queue), until the write is sent to all disks \
 (propose), until the leader's own disk has it (sync), until a quorum has it too (replicate), until it is in the map (apply), and \
@@ -78,6 +83,8 @@ until the response is sent (reply). The rest is spent in the network and the cli
 
 Examples:
   raftmap bench --op put --clients 256 --seconds 10 --value-bytes 256
+  raftmap bench --order sequential --keys 1000000 --seconds 600
+  raftmap bench --order zipfian --keys 1000000 --read-ratio 95
   raftmap bench --embedded --dir data --clients 256";
 
 #[derive(Debug, clap::Args)]
@@ -103,6 +110,15 @@ pub(crate) struct Args {
     /// Number of distinct keys
     #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     keys: u64,
+    /// How the keys are chosen
+    #[arg(long, value_enum, default_value = "uniform")]
+    order: Order,
+    /// Seed for the choice of keys. Runs with one seed take the same keys, which may then be cached
+    #[arg(long, default_value_t = 1)]
+    seed: u64,
+    /// Unmeasured time at the start. Default: 1s, and none with --order sequential
+    #[arg(long, value_name = "DURATION", value_parser = parse_warm_up)]
+    warm_up: Option<Duration>,
     /// Put this before every key, as a restricted client must
     #[arg(long, default_value = "", hide_default_value = true)]
     prefix: String,
@@ -120,6 +136,11 @@ pub(crate) struct Args {
     dir: Option<PathBuf>,
 }
 
+fn parse_warm_up(text: &str) -> Result<Duration, String> {
+    let warm_up = duration::parse(text)?;
+    (warm_up <= WARM_UP_MAX).then_some(warm_up).ok_or_else(|| format!("`{text}` is longer than a day"))
+}
+
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let target = match args.embedded {
         true => Target::embedded(args.nodes, args.dir.as_deref()).await?,
@@ -129,24 +150,27 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     wait_for_leader(&clerks).await?;
     let works = Work::of_each(args.op, args.clients, &clerks, &target.clerk()?.within(&args.prefix)).await?;
     let before = target.counted().await;
-    let begin = Instant::now() + WARM_UP;
+    let numbers = Numbers::new(args.order, args.keys);
+    let usual = if args.order == Order::Sequential { Duration::ZERO } else { WARM_UP };
+    let begin = Instant::now() + args.warm_up.unwrap_or(usual);
     let end = begin + Duration::from_secs(args.seconds);
     let value = vec![b'x'; args.value_bytes as usize];
     let mut tasks = Vec::new();
     for ((number, clerk), work) in (0..).zip(clerks.iter().cycle()).zip(works) {
-        let (clerk, value, random) = (clerk.clone(), value.clone(), Random::branch(1, number));
-        let (keys, read_ratio) = (args.keys, args.read_ratio);
-        let client = Client { clerk, work, keys, read_ratio, value, random };
+        let (clerk, value, random) = (clerk.clone(), value.clone(), Random::branch(args.seed, number));
+        let (keys, numbers, read_ratio) = (args.keys, numbers.clone(), args.read_ratio);
+        let client = Client { clerk, work, keys, numbers, read_ratio, value, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
     let mut tally = Tally::default();
     for task in tasks {
         tally.add(task.await.map_err(|error| Failure::not_done(format!("a client ended early: {error}")))?);
     }
+    let measured = Instant::now().min(end).saturating_duration_since(begin);
     let stages = Stages::between(&before, &target.counted().await);
     close_all(clerks).await;
     target.leave().await?;
-    let summary = Summary::new(&args, tally, stages);
+    let summary = Summary::new(&args, measured, tally, stages);
     style.print(|| summary.words(), || summary.json())?;
     for error in &summary.first_errors {
         output::note(&format!("raftmap: {error}"));
@@ -190,6 +214,7 @@ struct Client {
     clerk: Clerk,
     work: Work,
     keys: u64,
+    numbers: Numbers,
     read_ratio: u8,
     value: Vec<u8>,
     random: Random,
@@ -207,11 +232,12 @@ impl Client {
     async fn run(mut self, begin: Instant, end: Instant) -> Tally {
         let mut tally = Tally::default();
         let mut key = Vec::with_capacity(16);
-        loop {
-            write_key(&mut key, self.random.below(self.keys));
+        let mut repeated = None;
+        while let Some(number) = repeated.take().or_else(|| self.numbers.next(&mut self.random)) {
+            write_key(&mut key, number);
             let started = Instant::now();
             if started >= end {
-                return tally;
+                break;
             }
             let result = self.call(&key).await;
             let ended = Instant::now();
@@ -223,10 +249,12 @@ impl Client {
                     if ended >= begin {
                         tally.note(error);
                     }
+                    repeated = self.numbers.repeats_after_error().then_some(number);
                     tokio::time::sleep(AFTER_ERROR).await;
                 }
             }
         }
+        tally
     }
 
     async fn call(&mut self, key: &[u8]) -> Result<(), Error> {
@@ -287,6 +315,8 @@ struct Summary {
     value_bytes: u32,
     operations: u64,
     seconds: u64,
+    /// `seconds`, or less if a sequence ended earlier.
+    measured: Duration,
     p50: u32,
     p99: u32,
     max: u32,
@@ -297,7 +327,7 @@ struct Summary {
 }
 
 impl Summary {
-    fn new(args: &Args, mut tally: Tally, stages: Option<Stages>) -> Self {
+    fn new(args: &Args, measured: Duration, mut tally: Tally, stages: Option<Stages>) -> Self {
         tally.microseconds.sort_unstable();
         let times = &tally.microseconds;
         Self {
@@ -306,6 +336,7 @@ impl Summary {
             value_bytes: args.value_bytes,
             operations: times.len() as u64,
             seconds: args.seconds,
+            measured,
             p50: per_mille(times, 500),
             p99: per_mille(times, 990),
             max: per_mille(times, 1_000),
@@ -322,7 +353,7 @@ impl Summary {
     }
 
     fn rate(&self) -> u64 {
-        self.operations / self.seconds.max(1)
+        (self.operations as f64 / self.measured.as_secs_f64().max(1e-6)) as u64
     }
 
     fn words(&self) -> String {
@@ -347,6 +378,7 @@ impl Summary {
             "clients": self.clients,
             "value_bytes": self.value_bytes,
             "seconds": self.seconds,
+            "operations": self.operations,
             "ops_per_s": self.rate(),
             "p50_us": self.p50,
             "p99_us": self.p99,
@@ -378,6 +410,7 @@ mod tests {
             value_bytes,
             operations,
             seconds,
+            measured: Duration::from_secs(seconds),
             p50,
             p99,
             max,

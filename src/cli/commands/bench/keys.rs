@@ -1,0 +1,77 @@
+//! Which key each operation of a benchmark takes.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use super::zipfian;
+use crate::cli::random::Random;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
+pub(super) enum Order {
+    /// Every key is as likely as any other
+    Uniform,
+    /// A few keys, spread over the whole range, take most operations: YCSB's distribution with 0.99
+    Zipfian,
+    /// Every key once, in order; the run ends after the last key, or after --seconds
+    Sequential,
+}
+
+/// The numbers of the keys. Clones share one sequence.
+#[derive(Clone)]
+pub(super) enum Numbers {
+    Uniform { count: u64 },
+    Zipfian(Arc<dyn Fn(u64) -> u64 + Send + Sync>),
+    Sequential { count: u64, next: Arc<AtomicU64> },
+}
+
+impl Numbers {
+    pub(super) fn new(order: Order, count: u64) -> Self {
+        match order {
+            Order::Uniform => Self::Uniform { count },
+            Order::Zipfian => Self::Zipfian(Arc::new(zipfian::scrambled(count))),
+            Order::Sequential => Self::Sequential { count, next: Arc::default() },
+        }
+    }
+
+    /// `None` at the end of a sequence.
+    pub(super) fn next(&self, random: &mut Random) -> Option<u64> {
+        match self {
+            Self::Uniform { count } => Some(random.below(*count)),
+            Self::Zipfian(number) => Some(number(random.next())),
+            Self::Sequential { count, next } => {
+                Some(next.fetch_add(1, Ordering::Relaxed)).filter(|number| number < count)
+            }
+        }
+    }
+
+    /// Whether a failed operation is repeated on the same key, so that a load leaves no gap.
+    pub(super) fn repeats_after_error(&self) -> bool {
+        matches!(self, Self::Sequential { .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clients_share_one_sequence_that_ends() {
+        let (one, mut random) = (Numbers::new(Order::Sequential, 3), Random::new(1));
+        let other = one.clone();
+        let drawn = [&one, &other, &one, &other, &one].map(|numbers| numbers.next(&mut random));
+        assert_eq!(drawn, [Some(0), Some(1), Some(2), None, None]);
+    }
+
+    #[test]
+    fn the_most_popular_zipfian_key_has_its_share() {
+        let (numbers, mut random) = (Numbers::new(Order::Zipfian, 1_000), Random::new(1));
+        let mut hits = [0; 1_000];
+        (0..20_000).for_each(|_| hits[numbers.next(&mut random).unwrap() as usize] += 1);
+        // One in zeta(1,000) = 7.7.
+        assert!((2_400..2_900).contains(hits.iter().max().unwrap()), "{:?}", hits.iter().max());
+        for count in [1, 2, 3] {
+            let numbers = Numbers::new(Order::Zipfian, count);
+            assert!((0..100).all(|_| numbers.next(&mut random).unwrap() < count));
+        }
+    }
+}
