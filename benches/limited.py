@@ -1,4 +1,4 @@
-"""For `large.py`: processes in a memory cgroup, whose limit counts the page cache too."""
+"""For `large.py` and `large_cluster.py`: processes in a memory cgroup, whose limit counts the page cache too."""
 
 import json
 import os
@@ -8,7 +8,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Self
+from typing import IO, Self
 
 Figures = dict[str, float]
 
@@ -36,9 +36,9 @@ def parent_group() -> Path:
 
 
 @contextmanager
-def group(parent: Path, memory: int) -> Iterator[Path]:
+def group(parent: Path, memory: int, name: str = "") -> Iterator[Path]:
     """A new group with this limit and no swap."""
-    path = parent / f"raftmap-large-{os.getpid()}"
+    path = parent / f"raftmap-large-{os.getpid()}{name}"
     try:
         path.mkdir()
     except OSError as error:
@@ -67,7 +67,7 @@ def drop_cached(directory: Path) -> None:
 class Process:
     """A process in a group, which prints JSON lines. It is killed with SIGKILL at the end of the block."""
 
-    def __init__(self, group: Path, patience: float, *command: object) -> None:
+    def __init__(self, group: Path, patience: float, *command: object, log: IO[bytes] | None = None) -> None:
         self.group, self.deadline = group, time.monotonic() + patience
         clock, told = os.pipe()
 
@@ -78,7 +78,7 @@ class Process:
 
         words = [str(word) for word in command]
         pipe = subprocess.PIPE
-        self.child = subprocess.Popen(words, stdin=pipe, stdout=pipe, bufsize=0, preexec_fn=join)  # noqa: PLW1509
+        self.child = subprocess.Popen(words, stdin=pipe, stdout=pipe, stderr=log, bufsize=0, preexec_fn=join)  # noqa: PLW1509
         self.started = float(os.read(clock, 64))
         os.close(clock)
         os.close(told)

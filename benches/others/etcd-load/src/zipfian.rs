@@ -1,0 +1,1 @@
+../../../../src/cli/commands/bench/zipfian.rs
