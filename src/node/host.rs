@@ -13,6 +13,7 @@ use super::membership::files::{NotStored, StateFile};
 use super::membership::{Admission, LeaderAnswer, PeerEvent, Question, Responder};
 use super::monitor::ClusterView;
 use super::replica::Anchor;
+use super::snapshot::stream::Outgoing;
 use super::stop::StopReason;
 use super::tables::jobs::{TableEvent, TableJob};
 use crate::clerk::machine::Lent;
@@ -152,8 +153,10 @@ pub struct Arrived {
     pub snapshot: SnapshotId,
     /// The configuration at that point.
     pub configuration: Arc<Configuration>,
-    /// The snapshot's content.
+    /// The snapshot's content. If it came as changes, it [lacks](StateMachine::lacks_tables_through) the tables before them.
     pub map: StateMachine,
+    /// The length of the stream, if the pairs have come beside the file.
+    pub streamed_bytes: Option<u64>,
 }
 
 /// Slow work that runs outside the replica's task.
@@ -174,8 +177,10 @@ pub enum Job {
         term: Term,
         /// The file.
         snapshot: SnapshotId,
-        /// The tables that it may need.
+        /// The tables that it may need, unless it is streamed.
         tables: Vec<Table>,
+        /// What is sent with the file. `None`: one file with all pairs is sent.
+        stream: Option<Arc<Outgoing>>,
         /// The configuration at that point.
         configuration: Arc<Configuration>,
     },

@@ -34,6 +34,7 @@ mod stages;
 mod status;
 mod table_space;
 mod tables;
+mod transfers;
 mod turns;
 mod watches;
 mod writes;
@@ -72,6 +73,7 @@ use self::spans::OpenSpan;
 use self::stages::Stages;
 use self::status::Counts;
 use self::tables::Tables;
+use self::transfers::Transfers;
 use self::turns::Turns;
 use self::watches::Watches;
 pub use super::host::{Arrived, Asker, ClientId, Compact, Durable, Host, Input, Job, Timed};
@@ -84,6 +86,7 @@ use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::raft::entry;
 use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
 use crate::wire::client::{Refusal, Response};
+use crate::wire::handshake::Note;
 
 /// A replica's own settings.
 #[derive(Clone, Debug)]
@@ -123,6 +126,7 @@ pub struct Replica {
     map: StateMachine,
     backlog: Backlog,
     tables: Tables,
+    transfers: Transfers,
     cold_reads: ColdReads,
     scrub: Scrub,
     repair: Repair,
@@ -221,6 +225,7 @@ impl Replica {
             raft,
             backlog: Backlog::default(),
             tables: Tables::new(config.tables, &map),
+            transfers: Transfers::default(),
             cold_reads: ColdReads::default(),
             scrub: Scrub::default(),
             repair: Repair::default(),
@@ -230,7 +235,7 @@ impl Replica {
             read_snapshots: ReadSnapshots::new(config.read_snapshots),
             loan: None,
             member_requests: MemberRequests::default(),
-            accounting: Accounting::default(),
+            accounting: Accounting::new(config.tables),
             evicted: Evicted::new(sealed),
             no_lead: NoLead::default(),
             rounds: Rounds::default(),
@@ -283,7 +288,12 @@ impl Replica {
                 if durable.through.is_none() && self.raft.no_space() {
                     self.give_up_compaction(Refusal::NoSpace, host);
                 }
+                let base = self.tables.base();
                 self.on_durable(now, durable);
+                // Before a received snapshot is acknowledged: the leader may send the next one at once.
+                if base != self.tables.base() {
+                    self.report_tables(host);
+                }
             }
             Input::Compact { asker, condition } => self.ask_to_compact(asker, condition, host),
             Input::Reclaimed { outcome, no_space, disk } => {
@@ -300,8 +310,11 @@ impl Replica {
                 self.serve_who_awaits(is_written, host);
             }
             Input::SnapshotArrived(arrived) => self.snapshot_arrived(*arrived, host),
-            Input::SnapshotSent { peer, result } => self.raft.snapshot_sent(peer, result),
-            Input::SnapshotSpoiled(snapshot) => self.snapshot.spoil(snapshot),
+            Input::SnapshotSent { peer, result } => self.snapshot_sent(peer, result),
+            Input::SnapshotSpoiled(snapshot) => {
+                self.snapshot.spoil(snapshot);
+                self.transfers.drop_streams_of(snapshot);
+            }
             Input::Tables(event) => self.on_table_event(now, event, host),
             Input::NoSpace(no_space) => {
                 self.raft.set_no_space(no_space);
@@ -470,7 +483,12 @@ impl Replica {
 
     fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
         let connected = if let PeerEvent::Connected(contact) = &event { Some(contact.id) } else { None };
+        let disconnected = if let PeerEvent::Disconnected(peer) = event { Some(peer) } else { None };
+        if let PeerEvent::Note(peer, Note::Tables(report)) = event {
+            self.on_table_report(peer, report);
+        }
         self.membership.on_event(event, &mut self.raft, &mut self.evicted, host);
+        connected.or(disconnected).into_iter().for_each(|peer| self.reset_reports(peer, host));
         connected.into_iter().for_each(|peer| self.membership.probe_again(peer, host));
         self.evicted.new_read().into_iter().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
         self.leader_at = self.soft.leader.and_then(|id| self.socket_of(id));
@@ -536,6 +554,9 @@ impl Replica {
         self.backlog.tick();
         self.tables.tick();
         self.tend_scrub(now, host);
+        self.watch_disk();
+        self.transfers.tick();
+        self.report_tables(host);
         if self.waits_for_space() {
             self.waiting.fail_unapplied_reads(&Refusal::NoSpace, host);
         }
@@ -567,6 +588,7 @@ impl Replica {
             // Our entries may still commit under the next leader, so their outcome is unknown.
             self.waiting.fail_all(&Refusal::Lost, &self.not_leader(), host);
             self.refuse_turns(&self.not_leader(), host);
+            self.transfers.drop_streams();
         }
         if state.leader.is_some() {
             self.offer_arrived();

@@ -52,6 +52,8 @@ pub(super) struct Log {
     trailing: u64,
     /// Limit on the trailing bytes kept for a follower: sending more would take longer than another snapshot.
     trailing_max: u64,
+    /// The least such limit, however short the snapshot's file is.
+    pub(super) trailing_max_floor: u64,
     /// Entries up to this index can no longer be read from disk: the host may have deleted their segments.
     forgotten: Index,
 }
@@ -79,6 +81,7 @@ impl Log {
             awaited: None,
             trailing: 0,
             trailing_max: 0,
+            trailing_max_floor: 0,
             forgotten: base.index,
         };
         log.sealed = sealed.min(log.last().index);
@@ -239,7 +242,7 @@ impl Log {
     fn is_awaited(&self, index: Index) -> bool {
         self.awaited.is_some_and(|awaited| index >= awaited)
             && index > self.forgotten
-            && self.trailing <= self.trailing_max
+            && self.trailing <= self.trailing_max.max(self.trailing_max_floor)
     }
 
     fn let_go(&mut self) {

@@ -466,6 +466,11 @@ impl Raft {
         }
     }
 
+    /// Keeps up to this many bytes of compacted entries for a lagging follower, even if the snapshot's file is shorter.
+    pub fn keep_trailing(&mut self, bytes: u64) {
+        self.core.log.trailing_max_floor = bytes;
+    }
+
     /// Whether the host last reported the disk as full.
     pub fn no_space(&self) -> bool {
         self.core.no_space

@@ -175,7 +175,16 @@ fn hello_and_announcement() {
         hex(&bytes),
         "030902fbe8030606060606060606060606060606060606060606060606060606060606060606020102"
     );
-    assert_eq!(Announcement::decode(&bytes), Ok(announcement));
+    assert_eq!(Announcement::decode(&bytes), Ok(announcement.clone()));
+    for (changes_after, more) in [(None, &[][..]), (Some(7), &[1, 7])] {
+        let (offer, bytes) = (
+            super::peer::Offer { announcement: announcement.clone(), changes_after },
+            [&bytes, more].concat(),
+        );
+        assert_eq!(offer.encode().expect("encodes"), bytes);
+        assert_eq!(super::peer::Offer::decode(&bytes), Ok(offer));
+    }
+    assert!(super::peer::Offer::decode(&[&bytes[..], &[2, 7]].concat()).is_err(), "a later version");
 }
 
 /// Without an extension a handshake is the hello that released versions read, and an extension stands behind that.
@@ -298,7 +307,10 @@ fn quotas() {
     check_response(Err(at_quota(super::quota::QuotaSource::Setting)), "05010d070800");
     check_response(Err(at_quota(super::quota::QuotaSource::Member { id: 3, memory: 9 })), "05010d0708010309");
     check_response(Err(at_quota(super::quota::QuotaSource::Process { memory: 9 })), "05010d07080209");
-    check_response(Err(at_quota(super::quota::QuotaSource::Disk { space: 9 })), "05010d07080309");
+    check_response(
+        Err(at_quota(super::quota::QuotaSource::Disk { id: Some(2), space: 9 })),
+        "05010d070803010209",
+    );
     check_response(Err(at_quota(super::quota::QuotaSource::Ttls)), "05010d070804");
 
     let named = at_quota(super::quota::QuotaSource::Setting);
@@ -327,6 +339,13 @@ fn notes() {
     check(handshake(None), &format!("00{plain}00"));
     check(handshake(Some(extension())), &format!("00{plain}010703613a3100000001000000000000"));
     let mark = CommitMark { position: Position::new(9, 2), checksum: 0x0A0B_0C0D };
+    let report = super::table_report::TableReport {
+        base: 5,
+        map_bytes: Some(6),
+        disk_space: Some(7),
+        is_short_of_room: true,
+    };
+    check(Note::Tables(report), "03050106010701");
     check(Note::Compare(mark), "010902fc0d0c0b0a");
     check(Note::Compared { mark, is_absent: false, leads: None }, "020902fc0d0c0b0a0000");
     check(Note::Compared { mark, is_absent: true, leads: Some(Term(3)) }, "020902fc0d0c0b0a010103");

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::WireError;
 use super::cluster::{ClusterUuid, CommitMark};
 use super::hello::{HELLO_MAX, Hello};
+use super::table_report::TableReport;
 use crate::codec;
 use crate::raft::membership::configuration::Address;
 
@@ -90,6 +91,8 @@ pub enum Note {
         /// The term in which the sender leads, if it does.
         leads: Option<Term>,
     },
+    /// Only between members of protocol 4.
+    Tables(TableReport),
 }
 
 impl Handshake {

@@ -14,6 +14,7 @@ pub mod peer;
 pub mod quota;
 pub mod report;
 pub mod restored;
+pub mod table_report;
 pub mod turn;
 mod welcome;
 

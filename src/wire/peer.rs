@@ -123,6 +123,36 @@ impl Announcement {
     }
 }
 
+/// An announcement, and what follows the file that it names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Offer {
+    /// What every release sends.
+    pub announcement: Announcement,
+    /// Only to a member that has reported tables: the file has no pairs, and the records of the changes after this index follow it.
+    pub changes_after: Option<u64>,
+}
+
+/// The version of the stream that follows an [`Offer`] of changes.
+const STREAM_VERSION: u8 = 1;
+
+impl Offer {
+    /// Encodes the message.
+    pub fn encode(&self) -> Result<Bytes, WireError> {
+        let Some(after) = self.changes_after else { return self.announcement.encode() };
+        super::encode("snapshot announcement", &(&self.announcement, STREAM_VERSION, after), ANNOUNCEMENT_MAX)
+    }
+
+    /// Decodes the message.
+    pub fn decode(bytes: &[u8]) -> Result<Self, WireError> {
+        match codec::decode(bytes, ANNOUNCEMENT_MAX) {
+            Ok((announcement, STREAM_VERSION, after)) => {
+                Ok(Self { announcement, changes_after: Some(after) })
+            }
+            _ => Announcement::decode(bytes).map(|announcement| Self { announcement, changes_after: None }),
+        }
+    }
+}
+
 /// Encodes a message into one buffer. `None` for messages that are never sent between members.
 pub fn encode(message: &Message) -> Result<Option<Bytes>, WireError> {
     let parts = encode_parts(message)?;

@@ -15,7 +15,8 @@ pub struct Quota {
     pub limit: Option<u64>,
     /// The quota that an operator has set.
     pub set: Option<u64>,
-    /// The default quota: from the smallest memory of a voter, or from the disk for a map that may outgrow memory. `None`: no voter's memory is known.
+    /// The default quota: from the smallest disk of a voter, or its memory where that allows more or the map cannot outgrow it.
+    /// `None`: no voter's memory is known.
     pub automatic: Option<u64>,
     /// What determines `limit`. `None`: there is no quota, or the leader is of version 0.3.0 and does not say. Not serialized.
     #[serde(skip)]
@@ -42,9 +43,11 @@ pub enum QuotaSource {
         /// The bytes of memory that it may use.
         memory: u64,
     },
-    /// The disk of a node whose map may be larger than its memory.
+    /// The smallest disk of a voter, for a map that may be larger than memory. It counts while it is down too, until it is removed.
     #[non_exhaustive]
     Disk {
+        /// Its node id. `None`: the node is alone.
+        id: Option<u64>,
         /// The bytes that are free there, and those that the map's tables take.
         space: u64,
     },
@@ -64,7 +67,7 @@ impl QuotaSource {
     pub(crate) fn counters(self) -> [(&'static str, u64); 3] {
         let (id, memory, space) = match self {
             Self::Setting | Self::Ttls => (0, 0, 0),
-            Self::Disk { space } => (0, 0, space),
+            Self::Disk { id, space } => (id.unwrap_or(0), 0, space),
             Self::Member { id, memory } => (id, memory, 0),
             Self::Process { memory } => (0, memory, 0),
         };
@@ -75,10 +78,10 @@ impl QuotaSource {
     #[doc(hidden)]
     pub fn from_counters(counters: &BTreeMap<String, u64>) -> Option<Self> {
         Some(match (*counters.get(MEMBER)?, *counters.get(MEMORY)?) {
-            (_, 0) => counters
+            (id, 0) => counters
                 .get(DISK)
                 .filter(|space| **space > 0)
-                .map_or(Self::Setting, |&space| Self::Disk { space }),
+                .map_or(Self::Setting, |&space| Self::Disk { id: (id > 0).then_some(id), space }),
             (0, memory) => Self::Process { memory },
             (id, memory) => Self::Member { id, memory },
         })
@@ -90,7 +93,10 @@ impl fmt::Display for QuotaSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Setting => f.write_str("an operator"),
-            Self::Disk { space } => write!(f, "the space on the disk ({} MiB)", space >> 20),
+            Self::Disk { id: Some(id), space } => {
+                write!(f, "the space on the disk of node {id} ({} MiB)", space >> 20)
+            }
+            Self::Disk { id: None, space } => write!(f, "the space on the disk ({} MiB)", space >> 20),
             Self::Ttls => f.write_str("the memory for TTLs, which the sizes are of"),
             Self::Member { id, memory } => write!(f, "the memory of node {id} ({} MiB)", memory >> 20),
             Self::Process { memory } => write!(f, "the memory that the map may use ({} MiB)", memory >> 20),

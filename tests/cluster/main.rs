@@ -26,6 +26,7 @@ mod contention;
 mod embedded;
 mod faults;
 mod init;
+mod large;
 mod no_lead;
 mod put_many;
 mod recipes;

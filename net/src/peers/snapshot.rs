@@ -93,6 +93,12 @@ pub trait SnapshotWriter: Send {
     /// # Errors
     /// Why the snapshot is rejected, as text for the sender.
     fn finish(self: Box<Self>) -> Result<(), String>;
+
+    /// Whether the sender may need long to produce the next bytes. Its silence then ends the transfer only with the connection, or
+    /// after [`Limits::snapshot_verdict`](crate::Limits::snapshot_verdict).
+    fn expects_pauses(&self) -> bool {
+        false
+    }
 }
 
 /// The progress or result of a transfer, reported to its sender.
@@ -341,9 +347,10 @@ async fn receive(
     send: &mut SendStream,
     mut recv: RecvStream,
 ) -> Result<(), SnapshotError> {
-    let (stall, length) = (shared.limits.snapshot_stall, offer.length);
+    let length = offer.length;
     let mut writing = Writing::start(shared, offer);
-    let offset = timed(shared.limits.snapshot_verdict, writing.accepted()).await??;
+    let (offset, expects_pauses) = timed(shared.limits.snapshot_verdict, writing.accepted()).await??;
+    let stall = if expects_pauses { shared.limits.snapshot_verdict } else { shared.limits.snapshot_stall };
     if offset > length {
         return Err(SnapshotError::Refused(format!("offset {offset} of {length} bytes")));
     }
@@ -390,7 +397,7 @@ async fn copy_body(
 /// A handle to the writer's thread, fed through a bounded queue. Dropping it early makes the thread drop the writer.
 struct Writing {
     chunks: Option<mpsc::Sender<Option<Bytes>>>,
-    accepted: Option<oneshot::Receiver<u64>>,
+    accepted: Option<oneshot::Receiver<(u64, bool)>>,
     verdict: Option<oneshot::Receiver<Result<(), String>>>,
 }
 
@@ -410,10 +417,11 @@ impl Writing {
         Writing { chunks: Some(chunks), accepted: Some(accepted), verdict: Some(verdict) }
     }
 
-    async fn accepted(&mut self) -> Result<u64, SnapshotError> {
+    /// The resume offset, and [`SnapshotWriter::expects_pauses`].
+    async fn accepted(&mut self) -> Result<(u64, bool), SnapshotError> {
         match self.accepted.take() {
             Some(accepted) => match accepted.await {
-                Ok(offset) => Ok(offset),
+                Ok(accepted) => Ok(accepted),
                 Err(_) => Err(self.refused().await),
             },
             None => Err(self.refused().await),
@@ -458,11 +466,11 @@ impl Writing {
 fn write_all(
     shared: &Shared,
     offer: SnapshotOffer,
-    accept: oneshot::Sender<u64>,
+    accept: oneshot::Sender<(u64, bool)>,
     mut inbox: mpsc::Receiver<Option<Bytes>>,
 ) -> Result<(), String> {
     let SnapshotAccept { offset, mut writer } = shared.handler.snapshot(offer)?;
-    if accept.send(offset).is_err() {
+    if accept.send((offset, writer.expects_pauses())).is_err() {
         return Err("the transfer was interrupted".into());
     }
     while let Some(given) = inbox.blocking_recv() {

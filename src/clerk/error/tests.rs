@@ -67,7 +67,11 @@ async fn the_messages_are_as_in_their_snapshot() {
             set_by: Some(QuotaSource::Member { id: 3, memory: 300 << 20 }),
         },
         Error::QuotaExceeded { used: 9, quota: 8, set_by: Some(QuotaSource::Process { memory: 64 << 20 }) },
-        Error::QuotaExceeded { used: 9, quota: 8, set_by: Some(QuotaSource::Disk { space: 64 << 20 }) },
+        Error::QuotaExceeded {
+            used: 9,
+            quota: 8,
+            set_by: Some(QuotaSource::Disk { id: None, space: 64 << 20 }),
+        },
         Error::QuotaExceeded { used: 9, quota: 8, set_by: Some(QuotaSource::Ttls) },
         Error::SnapshotExpired,
         Error::Unmet { condition: 0, current: 7 },

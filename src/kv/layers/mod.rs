@@ -184,15 +184,35 @@ impl StateMachine {
         Some(frozen)
     }
 
-    /// Puts `merged` in the place of the tables that it was made from. Returns `false` if they are not this map's.
-    pub fn replace_tables(&mut self, inputs: &[Table], merged: &Table) -> bool {
-        let are_inputs = |some: &[Table]| some.iter().zip(inputs).all(|(one, other)| one.is(other));
-        let Some(at) = self.tables().windows(inputs.len().max(1)).position(are_inputs) else { return false };
-        let mut tables = self.tables().to_vec();
-        tables.splice(at..at + inputs.len(), [merged.clone()]);
-        let older = Older::new(self.frozen().cloned(), tables);
-        self.pairs.layers.iter_mut().for_each(|layers| layers.older = older.clone());
-        true
+    /// Puts `merged` in the place of the tables that it contains, and returns those. A snapshot may have replaced some of its
+    /// inputs meanwhile. `None`: this map has no use for it.
+    pub fn replace_tables(&mut self, merged: &Table) -> Option<Vec<Table>> {
+        let (replaced, mut tables): (Vec<_>, Vec<_>) =
+            self.tables().iter().cloned().partition(|table| merged.name().contains(table.name()));
+        if replaced.is_empty() || merged.name().through > self.tables().last()?.name().through {
+            return None;
+        }
+        tables.insert(tables.partition_point(|table| table.name() < merged.name()), merged.clone());
+        self.pairs.layers.as_mut()?.older = Older::new(self.frozen().cloned(), tables);
+        Some(replaced)
+    }
+
+    /// The index up to which this map lacks tables, because it was built from another member's changes. Usually 0.
+    pub fn lacks_tables_through(&self) -> u64 {
+        self.tables().first().map_or(0, |oldest| oldest.name().after)
+    }
+
+    /// Whether `older` has the tables that this map lacks.
+    pub fn can_stack_on(&self, older: &Self) -> bool {
+        self.lacks_tables_through() <= older.tables().last().map_or(0, |newest| newest.name().through)
+    }
+
+    /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on).
+    pub fn stack_on(&mut self, older: &Self) {
+        let is_lacking = |table: &&Table| table.name().after < self.lacks_tables_through();
+        let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
+        let layers = Older::new(None, tables);
+        self.pairs.layers.iter_mut().for_each(|own| own.older = layers.clone());
     }
 
     /// Continues as `later`: a clone of this map that has applied more entries. This map's tables may have been replaced meanwhile,

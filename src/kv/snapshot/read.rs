@@ -11,6 +11,7 @@ use super::format::{
 };
 use crate::kv::command::SessionId;
 use crate::kv::layers::Layers;
+use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
 use crate::kv::store::pairs::{Builder, Pairs};
@@ -219,6 +220,12 @@ impl Restore {
         if self.omits_pairs { Err(RestoreError::NeedsTables) } else { Ok(self.head.applied) }
     }
 
+    /// The position, the limits, and the number and the bytes of the pairs, once a content without pairs has been fed.
+    pub(crate) fn summary(&self) -> Result<(Position, Limits, (u64, u64)), RestoreError> {
+        let Head { applied, limits, pairs, .. } = self.head;
+        self.check_fed().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
+    }
+
     /// As [`Restore::check_whole`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<Outline, RestoreError> {
         self.check_whole()?;
@@ -235,14 +242,16 @@ impl Restore {
         }
     }
 
-    /// As [`Restore::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first.
+    /// As [`Restore::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first. If
+    /// they do not begin at index 0, the map is of no use before [`StateMachine::stack_on`].
     ///
     /// # Errors
     /// As [`Restore::finish`].
     pub fn finish_on(self, tables: Vec<Table>) -> Result<StateMachine, RestoreError> {
         let mut map = self.without_tables()?;
         let (pairs, bytes) = (map.pairs.length as u64, map.pairs.bytes);
-        if pairs.saturating_add(bytes) > tables.iter().map(Table::record_bytes).sum() {
+        let has_all = tables.first().is_none_or(|oldest| oldest.name().after == 0);
+        if has_all && pairs.saturating_add(bytes) > tables.iter().map(Table::record_bytes).sum() {
             return Err(RestoreError::Damaged { at: 1, what: "more pairs than its tables have" });
         }
         map.pairs.layers = Some(Layers::above(tables, map.applied.index.0));

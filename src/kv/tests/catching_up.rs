@@ -43,7 +43,7 @@ struct Transfer {
 enum Merge {
     /// The inputs, and the recorded index at that time.
     Queued(Vec<Table>, u64, Tombstones),
-    Written(Vec<Table>, Table),
+    Written(Table),
 }
 
 struct Member {
@@ -167,17 +167,19 @@ impl Member {
         let next = match (at < self.merges.len()).then(|| self.merges.remove(at)) {
             None => {
                 let inputs = tables[random.below(tables.len() as u64) as usize..].to_vec();
-                let tombstones = if random.one_in(4) { Tombstones::DropAll } else { Tombstones::KeepRecent };
+                let tombstones = [
+                    Tombstones::DropAll,
+                    Tombstones::KeepAll,
+                    Tombstones::KeepRecent,
+                    Tombstones::KeepRecent,
+                ][random.below(4) as usize];
                 Some(Merge::Queued(inputs, self.recorded.index, tombstones))
             }
-            Some(Merge::Queued(mut inputs, recorded, tombstones)) => {
-                self.dir.merge(&inputs, recorded, tombstones, || false).unwrap().map(|merged| {
-                    inputs.retain(|input| input.name().through <= merged.name().through);
-                    Merge::Written(inputs, merged)
-                })
+            Some(Merge::Queued(inputs, recorded, tombstones)) => {
+                self.dir.merge(&inputs, recorded, tombstones, || false).unwrap().map(Merge::Written)
             }
-            Some(Merge::Written(inputs, merged)) => {
-                tally.merges += u32::from(self.map.replace_tables(&inputs, &merged));
+            Some(Merge::Written(merged)) => {
+                tally.merges += u32::from(self.map.replace_tables(&merged).is_some());
                 None
             }
         };

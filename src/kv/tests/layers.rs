@@ -43,7 +43,7 @@ impl Layered {
     fn merge(&mut self, from: usize, tombstones: Tombstones) {
         let inputs = self.map.tables()[from..].to_vec();
         let merged = self.dir.merge(&inputs, u64::MAX, tombstones, || false).unwrap().unwrap();
-        assert!(self.map.replace_tables(&inputs, &merged));
+        assert_eq!(self.map.replace_tables(&merged).map(|replaced| replaced.len()), Some(inputs.len()));
     }
 
     fn restart(&mut self) {

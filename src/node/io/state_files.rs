@@ -244,7 +244,7 @@ mod tests {
     }
 
     fn peers() -> PeerStarts {
-        [(NodeId(3), PeerStart { disk: DiskId([3; 16]), boot: 5, memory: None })].into()
+        [(NodeId(3), PeerStart { disk: DiskId([3; 16]), boot: 5, memory: None, disk_space: None })].into()
     }
 
     fn all() -> [(&'static str, StateFile); 4] {

@@ -13,6 +13,7 @@ use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::Address;
 use crate::raft::{EvictedEntries, Incarnation, Message, Raft};
 use crate::wire::handshake::Note;
+use crate::wire::table_report::TableReport;
 
 /// Ticks after which a refusal expires, unless another handshake renews it. The longest pause between two dials is 16 s.
 const REFUSAL_LASTS: u64 = 2_000;
@@ -136,6 +137,7 @@ impl Membership {
             Note::Compared { mark, is_absent: false, .. } => self.confirmed(id, mark, raft),
             Note::Compared { mark, leads: Some(term), .. } => self.contradicted(id, term, mark, host),
             Note::Compared { leads: None, .. } => {}
+            Note::Tables(report) => self.remember_disk(&contact.clone(), report, host),
         }
     }
 
@@ -170,19 +172,37 @@ impl Membership {
         }
         let is_confirmed = contact.extension().is_none() || self.admission.is_same_cluster(contact).is_some();
         let memory = contact.extension().and_then(|extension| extension.memory);
-        let (last_start, peer) =
-            (PeerStart { disk: theirs.disk, boot: theirs.boot, memory }, self.row(contact.id));
+        let peer = self.row(contact.id);
+        // Until the peer reports it anew, or each of its restarts would lower the quota for a moment.
+        let is_same = |before: &PeerStart| before.disk == theirs.disk && theirs.protocol_max.has_tables();
+        let disk_space = peer.last_start.filter(is_same).and_then(|before| before.disk_space);
+        let last_start = PeerStart { disk: theirs.disk, boot: theirs.boot, memory, disk_space };
         let before = peer.last_start.replace(last_start);
         peer.is_unconfirmed = !is_confirmed && (before.is_none() || peer.is_unconfirmed);
         if before == Some(last_start) {
             return;
         }
-        let before = before.filter(|before| PeerStart { memory, ..*before } != last_start);
+        let before = before.filter(|before| PeerStart { memory, disk_space, ..*before } != last_start);
         if let Some(words) =
             before.and_then(|before| legacy::changed(before, &self.admission.hello(contact.id), theirs))
         {
             self.log_error(contact, words);
         }
+        self.store_peers(host);
+    }
+
+    /// Records the space on a peer's disk. A peer that may move to tables, and has not measured its disk yet, keeps the last figure.
+    fn remember_disk(&mut self, contact: &Contact, report: TableReport, host: &mut impl MembershipEffects) {
+        let last_start = self.admission.peers.get(contact.id).and_then(|peer| peer.last_start);
+        let Some(before) = last_start.filter(|before| before.disk == contact.hello().disk) else { return };
+        let disk_space = report.map_bytes.and(report.disk_space.or(before.disk_space));
+        if disk_space != before.disk_space {
+            self.row(contact.id).last_start = Some(PeerStart { disk_space, ..before });
+            self.store_peers(host);
+        }
+    }
+
+    fn store_peers(&self, host: &mut impl MembershipEffects) {
         let last_starts = self.admission.peers.last_starts(&self.admission.log.newest);
         let _met_anew_if_lost = host.store(StateFile::Peers(last_starts));
     }

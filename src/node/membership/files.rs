@@ -24,12 +24,14 @@ const CLUSTER: &[u8] = b"RAFTCLUS\x01\0\0\0";
 const COMMIT: &[u8] = b"RAFTCOMM\x01\0\0\0";
 const PEERS: &[u8] = b"RAFTPEER\x01\0\0\0";
 const SCRUB: &[u8] = b"RAFTSCRB\x01\0\0\0";
+/// Only once a peer has reported its disk, at a cluster version that no earlier release runs.
+const PEERS_WITH_DISKS: &[u8] = b"RAFTPEER\x02\0\0\0";
 /// `FENCED` is text, for the operator who decides whether to delete it.
 const FENCED: &str = "raftmap fenced 1, data directory ";
 /// Bytes of `COMMIT`: it is overwritten in place, within one sector.
 const COMMIT_BYTES: usize = 80;
-/// Bytes of one peer in `PEERS`.
-const PEER_BYTES: usize = 40;
+/// Bytes of one peer in `PEERS`, and in its second version.
+const PEER_BYTES: [usize; 2] = [40, 48];
 
 /// New content for one of the files.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,6 +84,8 @@ pub struct PeerStart {
     pub boot: u64,
     /// The peer's memory limit. Versions before 0.3.0 do not report it.
     pub memory: Option<u64>,
+    /// The bytes that the peer's disk has for tables, if it has reported them.
+    pub disk_space: Option<u64>,
 }
 
 /// The content of `PEERS`: the latest incarnation of each peer that had a log.
@@ -166,26 +170,30 @@ pub fn decode_fenced(bytes: &[u8], disk: DiskId) -> Option<String> {
 
 /// The bytes of `PEERS`.
 pub fn encode_peers(peers: &PeerStarts) -> Vec<u8> {
-    let mut bytes = PEERS.to_vec();
-    for (node, PeerStart { disk, boot, memory }) in peers {
+    let has_disks = peers.values().any(|peer| peer.disk_space.is_some());
+    let mut bytes = if has_disks { PEERS_WITH_DISKS } else { PEERS }.to_vec();
+    for (node, PeerStart { disk, boot, memory, disk_space }) in peers {
         bytes.extend(node.0.to_le_bytes().into_iter().chain(disk.0).chain(boot.to_le_bytes()));
         bytes.extend(memory.unwrap_or(0).to_le_bytes());
+        bytes.extend(has_disks.then(|| disk_space.unwrap_or(0).to_le_bytes()).into_iter().flatten());
     }
     sealed(bytes)
 }
 
 /// The content of `PEERS`. `None`: the file is corrupt.
 pub fn decode_peers(bytes: &[u8]) -> Option<PeerStarts> {
-    let (peers, rest) = unsealed(bytes, PEERS)?.as_chunks::<PEER_BYTES>();
-    let peer = |peer: &[u8; PEER_BYTES]| {
+    let mut versions = [PEERS, PEERS_WITH_DISKS].into_iter().zip(PEER_BYTES);
+    let peers = versions.find_map(|(magic, length)| Some(unsealed(bytes, magic)?.chunks_exact(length)))?;
+    let known = |number: &[u8; 8]| Some(u64::from_le_bytes(*number)).filter(|number| *number > 0);
+    let peer = |peer: &[u8]| {
         let (node, rest) = peer.split_first_chunk()?;
         let (disk, rest) = rest.split_first_chunk()?;
-        let (boot, memory) = rest.split_first_chunk()?;
-        let (boot, memory) = (u64::from_le_bytes(*boot), u64::from_le_bytes(memory.try_into().ok()?));
-        let last_start = PeerStart { disk: DiskId(*disk), boot, memory: (memory > 0).then_some(memory) };
-        Some((NodeId(u64::from_le_bytes(*node)), last_start))
+        let [boot, memory, disk_space @ ..] = rest.as_chunks().0 else { return None };
+        let (boot, memory, disk_space) =
+            (u64::from_le_bytes(*boot), known(memory), disk_space.first().and_then(known));
+        Some((NodeId(u64::from_le_bytes(*node)), PeerStart { disk: DiskId(*disk), boot, memory, disk_space }))
     };
-    rest.is_empty().then(|| peers.iter().map(peer).collect())?
+    peers.remainder().is_empty().then(|| peers.map(peer).collect())?
 }
 
 /// The bytes, followed by their BLAKE3.
@@ -270,12 +278,17 @@ pub(in crate::node) mod tests {
     #[test]
     fn peers_has_these_bytes() {
         let peers = PeerStarts::from([
-            (NodeId(1), PeerStart { disk: DISK, boot: 7, memory: Some(1 << 32) }),
-            (NodeId(3), PeerStart { disk: DiskId([0xD3; 16]), boot: 1, memory: None }),
+            (NodeId(1), PeerStart { disk: DISK, boot: 7, memory: Some(1 << 32), disk_space: None }),
+            (NodeId(3), PeerStart { disk: DiskId([0xD3; 16]), boot: 1, memory: None, disk_space: None }),
         ]);
         let golden = "524146545045455201000000\
                       0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d107000000000000000000000001000000\
                       0300000000000000d3d3d3d3d3d3d3d3d3d3d3d3d3d3d3d301000000000000000000000000000000";
+        check(&encode_peers(&peers), golden, decode_peers, peers.clone());
+        let peers =
+            PeerStarts::from([(NodeId(1), PeerStart { disk_space: Some(5 << 32), ..peers[&NodeId(1)] })]);
+        let golden = "524146545045455202000000\
+                      0100000000000000d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1d1070000000000000000000000010000000000000005000000";
         check(&encode_peers(&peers), golden, decode_peers, peers.clone());
     }
 

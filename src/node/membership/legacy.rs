@@ -133,5 +133,5 @@ pub(super) fn inherit(remembered: PeerStarts, has_cluster_id: bool, raft: &Raft)
         return remembered;
     }
     let others = configuration.members.keys().filter(|id| **id != status.id);
-    others.map(|id| (*id, PeerStart { disk: GONE, boot: 0, memory: None })).collect()
+    others.map(|id| (*id, PeerStart { disk: GONE, boot: 0, memory: None, disk_space: None })).collect()
 }

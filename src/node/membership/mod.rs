@@ -286,17 +286,51 @@ impl Membership {
         self.proposed_id.filter(|_| self.cluster_id().is_none())
     }
 
-    /// The smallest memory of a voter, as each has last told it, and that voter. One that is down must fit when it returns.
+    /// This node's id.
+    pub fn id(&self) -> NodeId {
+        self.admission.own.hello.node
+    }
+
+    /// The connected peers that take reports of tables.
+    pub fn peers_with_tables(&self) -> impl Iterator<Item = NodeId> {
+        let takes_them =
+            |peer: &&Contact| peer.extension().is_some() && peer.hello().protocol_max.has_tables();
+        let own = self.admission.own.hello.protocol_max;
+        self.admission
+            .peers
+            .connected()
+            .filter(takes_them)
+            .filter(move |_| own.has_tables())
+            .map(|peer| peer.id)
+    }
+
+    /// The boot counter of a peer when it was last met in this run; 0 if it was not.
+    pub fn boot_of(&self, peer: NodeId) -> u64 {
+        let contact = self.admission.peers.get(peer).and_then(|peer| peer.contact.as_ref());
+        contact.map_or(0, |contact| contact.hello().boot)
+    }
+
+    /// The bytes that a peer's disk has for tables, as it has last told them.
+    pub fn disk_space_of(&self, peer: NodeId) -> Option<u64> {
+        self.admission.peers.get(peer)?.last_start?.disk_space
+    }
+
+    /// The smallest memory of a voter, and that voter.
     pub fn smallest_memory(&self) -> Option<(u64, NodeId)> {
+        self.voters_memory().min()
+    }
+
+    /// The memory of each voter that has a limit, as it has last told it. One that is down must fit when it returns.
+    pub fn voters_memory(&self) -> impl Iterator<Item = (u64, NodeId)> {
         let admission = &self.admission;
         // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
         let least =
             if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
-        let of = |voter: Incarnation| match voter.id == admission.own.hello.node {
+        let of = move |voter: Incarnation| match voter.id == admission.own.hello.node {
             true => admission.memory,
             false => admission.peers.get(voter.id)?.memory().filter(|memory| *memory >= least),
         };
-        admission.log.newest.voters().filter_map(|voter| Some((of(voter)?, voter.id))).min()
+        admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
     }
 
     /// The memory that this node may use, as it was last looked up.

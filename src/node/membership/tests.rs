@@ -148,7 +148,9 @@ impl Plan {
 
     /// `PEERS` has this peer on this data directory, at its fourth start.
     fn knowing(mut self, peer: u64, on: u8) -> Self {
-        self.found.last_starts.insert(NodeId(peer), PeerStart { disk: disk(on), boot: 4, memory: None });
+        self.found
+            .last_starts
+            .insert(NodeId(peer), PeerStart { disk: disk(on), boot: 4, memory: None, disk_space: None });
         self
     }
 

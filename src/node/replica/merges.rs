@@ -13,6 +13,7 @@ use raftmap_storage::types::{Entry, Index};
 
 use super::{Host, Job, Replica};
 use crate::node::tables::jobs::TableJob;
+use crate::raft::RoleKind;
 
 const RATIO: u64 = 3;
 const DISJOINT_RATIO: u64 = 24;
@@ -117,11 +118,12 @@ impl Replica {
         let recorded = self.tables.recorded;
         let is_wanted = self.tables.merges.wanted_through.is_some_and(|index| index <= recorded.index);
         let superseded = self.superseded_bytes();
+        // A leader stops writes for that, but a follower must merge while it still can.
+        let is_pressed = self.soft.role != RoleKind::Leader && self.is_short_of_room();
         let is_due = superseded > recorded.live_bytes / 2 + self.tables.sizes.slack_bytes
+            || is_pressed && superseded > recorded.live_bytes / 16
             || is_wanted && superseded > 0;
-        // A member that catches up needs the recent tombstones, but less than this one needs its disk.
-        let drops_all = is_wanted || self.is_alone() || self.is_short_of_room();
-        let tombstones = if drops_all { Tombstones::DropAll } else { Tombstones::KeepRecent };
+        let tombstones = if is_wanted { Tombstones::DropAll } else { self.tombstones_to_keep() };
         let is_merging_all = self.tables.merges.running.iter().any(|merge| merge.name.after == 0);
         if is_due && !is_merging_all {
             // No other merge begins meanwhile, or there might always be one.
@@ -143,6 +145,18 @@ impl Replica {
             && (is_due || self.recorded_tables().len() >= self.tables.sizes.tables)
         {
             self.tables.sweep_later();
+        }
+    }
+
+    /// A member that catches up needs the tombstones since it left, but less than this one needs its disk.
+    fn tombstones_to_keep(&self) -> Tombstones {
+        let old = self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(Part::Tombstones));
+        if self.is_alone() || self.is_short_of_room() {
+            Tombstones::DropAll
+        } else if old <= self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4 {
+            Tombstones::KeepAll
+        } else {
+            Tombstones::KeepRecent
         }
     }
 
@@ -202,21 +216,21 @@ impl Replica {
             merges.wanted_through.take_if(|wanted| wanted.0 <= through || merged.is_none());
         }
         merges.reconsider();
-        let Some(merged) = merged else {
-            (merges.pause, self.tables.wants_sweep) = (PAUSE_TICKS, true);
-            // After a snapshot has replaced the map, the inputs have no other holder.
-            let is_used =
-                |input: &Table| self.map.tables().iter().chain(&self.tables.retired).any(|it| it.is(input));
-            return self.retire(inputs.into_iter().filter(|input| !is_used(input)).collect::<Vec<_>>());
-        };
-        self.withdraw(host);
-        if self.map.replace_tables(&inputs, &merged) {
-            sometimes!("tables were merged");
-            self.counts.merges += 1;
+        if let Some(merged) = merged {
+            self.withdraw(host);
+            let replaced = self.map.replace_tables(&merged);
+            if replaced.is_some() {
+                sometimes!("tables were merged");
+                self.counts.merges += 1;
+            }
+            self.retire(replaced.unwrap_or_else(|| vec![merged]));
         } else {
-            self.retire([merged]);
+            (merges.pause, self.tables.wants_sweep) = (PAUSE_TICKS, true);
         }
-        self.retire(inputs);
+        // After a snapshot has replaced the map, the inputs may have no other holder.
+        let is_used =
+            |input: &Table| self.map.tables().iter().chain(&self.tables.retired).any(|it| it.is(input));
+        self.retire(inputs.into_iter().filter(|input| !is_used(input)).collect::<Vec<_>>());
     }
 }
 

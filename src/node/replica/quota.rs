@@ -1,20 +1,20 @@
 //! The quota: a leader refuses a write that would grow the map beyond it.
 //!
 //! The leader decides before it proposes, so applying an entry works alike in every version. A quota set by an operator is stored
-//! in the configuration. Otherwise it is derived from the smallest memory that a voter has reported in its latest handshake,
-//! which `PEERS` keeps across restarts. The quota of a node that is alone follows its disk, if that allows more: its map moves to
-//! tables. So does that of a cluster whose map has outgrown memory already.
+//! in the configuration. Otherwise it is the least that a voter can hold: what fits in its memory, or, from cluster version 4 on,
+//! on its disk if that is more. Each voter reports both, and `PEERS` keeps them across restarts.
 //!
 //! A write that does not grow the map on balance is never refused, and a few others may use the [headroom](super::headroom).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
-use raftmap_storage::types::Index;
+use raftmap_storage::types::{Index, NodeId};
 
 use super::Replica;
 use super::headroom::{Headroom, Share};
 use crate::kv::{Conditions, Growth, Request};
+use crate::node::tables::sizes::TableSizes;
 use crate::wire::client::Refusal;
 use crate::wire::quota::{Quota, QuotaSource};
 
@@ -37,6 +37,8 @@ pub(super) struct Accounting {
     automatic: Option<u64>,
     /// The memory or the disk from which `automatic` follows.
     smallest: Option<QuotaSource>,
+    /// The bounds that the voter with the least memory needs the leader to keep.
+    pub(super) tightest: Tightest,
     /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so that quota is doubled.
     was_found_larger: bool,
     /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
@@ -58,6 +60,26 @@ pub(super) struct Accounting {
     has_warned: bool,
 }
 
+/// The least of these [`TableSizes`] among this node and the voters.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Tightest {
+    map_bytes: u64,
+    pub(super) ttl_bytes: u64,
+    pub(super) amplifying_writes: usize,
+}
+
+impl Tightest {
+    /// `other` is the memory of another voter, if no voter has less.
+    fn of(own: TableSizes, other: Option<u64>) -> Self {
+        let other = other.map(|memory| TableSizes::for_memory(Some(memory)));
+        Self {
+            map_bytes: other.map_or(u64::MAX, |other| other.map_bytes),
+            ttl_bytes: own.ttl_bytes.min(other.unwrap_or(own).ttl_bytes),
+            amplifying_writes: own.amplifying_writes.min(other.unwrap_or(own).amplifying_writes),
+        }
+    }
+}
+
 /// Why a write that adds more than the quota has left is proposed nevertheless.
 #[derive(Debug)]
 pub(super) struct Exemption {
@@ -70,6 +92,10 @@ pub(super) struct Exemption {
 }
 
 impl Accounting {
+    pub(super) fn new(own: TableSizes) -> Self {
+        Self { tightest: Tightest::of(own, None), ..Self::default() }
+    }
+
     /// Counts `bytes`, the most that the proposed entry at `index` can add to the map, against the quota until `release`.
     pub(super) fn reserve(&mut self, index: Index, bytes: u64, exemption: Option<Exemption>) {
         if exemption.as_ref().is_some_and(|exemption| exemption.is_futile) {
@@ -121,24 +147,37 @@ impl Replica {
         Quota { used: self.map.footprint(), limit: set.or(automatic), set, automatic, set_by }
     }
 
-    /// Updates the automatic quota from the voters' memory, and warns once when the map has passed 80 % of its quota.
+    /// Whether this node has tables, or another voter has too little memory for the map.
+    #[inline]
+    pub(super) fn is_beyond_memory(&self) -> bool {
+        self.map.has_tables() || self.map.footprint() > self.accounting.tightest.map_bytes
+    }
+
+    /// What the voter with this memory can hold, and why.
+    fn capacity(&self, memory: u64, voter: NodeId) -> (u64, QuotaSource) {
+        let on_disk = self.disk_quota(voter);
+        let is_doubled = self.accounting.was_found_larger && !self.map.has_tables();
+        let in_memory = automatic_quota(memory) << u32::from(is_doubled);
+        on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
+            Some(_) => (in_memory, QuotaSource::Process { memory }),
+            None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
+        })
+    }
+
+    /// Updates the automatic quota from the voters' memory and disks, and warns once when the map has passed 80 % of its quota.
     pub(super) fn tend_quota(&mut self) {
         self.tables.set_memory(self.membership.memory());
         let (used, smallest) = (self.map.footprint(), self.membership.smallest_memory());
-        let automatic = smallest.map(|(memory, _)| automatic_quota(memory));
-        self.accounting.smallest = smallest.map(|(memory, node)| match self.private_time {
-            Some(_) => QuotaSource::Process { memory },
-            None => QuotaSource::Member { id: node.0, memory },
-        });
-        let (has_tables, on_disk) =
-            (self.map.has_tables(), self.disk_quota().filter(|_| self.may_have_tables()));
-        let is_alone = self.is_alone();
-        let (accounting, is_set) = (&mut self.accounting, self.raft.configuration().quota.is_some());
+        let has_tables = self.raft.settled_configuration().cluster_version.has_tables();
+        let other = smallest.filter(|(_, voter)| has_tables && *voter != self.membership.id());
+        self.accounting.tightest = Tightest::of(self.tables.sizes, other.map(|(memory, _)| memory));
+        let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
+        let is_set = self.raft.configuration().quota.is_some();
         if let Some(quota) =
-            automatic.filter(|quota| !is_set && !accounting.was_found_larger && used > quota + quota / 8)
+            in_memory.filter(|quota| !is_set && !self.accounting.was_found_larger && used > quota + quota / 8)
         {
-            accounting.was_found_larger = true;
-            if !has_tables && on_disk.is_none() {
+            self.accounting.was_found_larger = true;
+            if !has_tables && !self.may_have_tables() || self.config.max_raft_state.is_none() {
                 tracing::warn!(
                     used,
                     quota,
@@ -147,15 +186,10 @@ impl Replica {
                 );
             }
         }
-        accounting.was_found_larger &= automatic.is_some_and(|quota| used > quota / 5 * 4);
-        accounting.automatic =
-            automatic.map(|quota| if accounting.was_found_larger && !has_tables { 2 * quota } else { quota });
-        let follows_disk = is_alone || has_tables && accounting.was_found_larger;
-        if let Some((quota, source)) =
-            on_disk.filter(|(quota, _)| follows_disk && accounting.automatic.is_some_and(|it| it < *quota))
-        {
-            (accounting.automatic, accounting.smallest) = (Some(quota), Some(source));
-        }
+        self.accounting.was_found_larger &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
+        let capacities = self.membership.voters_memory().map(|(memory, voter)| self.capacity(memory, voter));
+        (self.accounting.automatic, self.accounting.smallest) =
+            capacities.min_by_key(|(quota, _)| *quota).unzip();
 
         let Quota { limit: Some(quota), set_by: Some(set_by), .. } = self.quota() else { return };
         if self.accounting.limit.replace(quota).is_some_and(|before| quota < before) {
@@ -235,7 +269,8 @@ impl Replica {
             return wait();
         }
         let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);
-        if matches!(set_by, QuotaSource::Disk { .. }) {
+        if matches!(set_by, QuotaSource::Disk { id, .. } if id.is_none_or(|id| id == self.membership.id().0))
+        {
             self.check_measured(now)?;
         }
         sometimes!("a write was refused for the quota");

@@ -120,6 +120,8 @@ impl Replica {
     /// Updates the log's bound after the latest snapshot has changed.
     pub(super) fn let_log_follow_map(&mut self) {
         self.snapshot.grown_to = 0;
+        // Such a snapshot's file is short, and says nothing about the cost of sending it.
+        self.raft.keep_trailing(if self.map.has_tables() { self.tables.sizes.trailing_bytes } else { 0 });
         self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
@@ -337,6 +339,7 @@ impl Replica {
             tracing::warn!(from = %arrived.from, "ignored a snapshot whose limits differ from this node's");
             return;
         }
+        self.counts.arrived(&arrived);
         self.arrived.push(arrived);
         self.offer_arrived();
     }
@@ -344,7 +347,12 @@ impl Replica {
     /// Tells the core which snapshots have arrived. Everything in a snapshot is committed, so a later term's
     /// leader has it too: an election makes no snapshot wrong.
     pub(super) fn offer_arrived(&mut self) {
-        for Arrived { from, term, snapshot, configuration, .. } in &self.arrived {
+        for Arrived { from, term, snapshot, configuration, map, .. } in &self.arrived {
+            // Changes need the tables before them, also if another of these snapshots is installed first.
+            let can_stack_on = |other: &Arrived| other.map.has_tables() || map.lacks_tables_through() == 0;
+            if !map.can_stack_on(&self.map) || !self.arrived.iter().all(can_stack_on) {
+                continue;
+            }
             let (mut from, mut term) = (*from, *term);
             if let SoftState { term: now, leader: Some(leader), role: RoleKind::Follower } =
                 self.raft.soft_state()
@@ -383,20 +391,21 @@ impl Replica {
         if self.raft.is_displaced(peer) {
             return self.raft.snapshot_sent(peer, Err(()));
         }
+        if self.resume_stream(peer, host) {
+            return;
+        }
         let Some(snapshot) = self.snapshot.sound().filter(|latest| self.fills(latest.position.index)) else {
             sometimes!("a snapshot was taken for a member that waits for one");
             return self.snapshot.awaited_by.push(peer);
         };
-        let configuration = self.configuration_at(snapshot.position.index);
-        let tables =
-            self.map.tables().iter().filter(|table| table.name().through <= snapshot.position.index.0);
-        let (term, tables) = (self.soft.term, tables.cloned().collect());
-        host.start(Job::SendSnapshot { peer, term, snapshot, tables, configuration });
+        self.begin_transfer(peer, snapshot, self.configuration_at(snapshot.position.index), host);
     }
 
     pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), StopReason> {
-        let found = self.arrived.iter().position(|arrived| arrived.snapshot == snapshot);
-        let Some(arrived) = found.map(|at| self.arrived.swap_remove(at)) else {
+        let is_it = |arrived: &Arrived| arrived.snapshot == snapshot && arrived.map.can_stack_on(&self.map);
+        let found = self.arrived.iter().position(is_it);
+        let found = found.map(|at| self.arrived.swap_remove(at));
+        let Some(mut arrived) = found else {
             return Err(StopReason::Storage(format!(
                 "snapshot {} was accepted but never arrived",
                 snapshot.position
@@ -404,13 +413,14 @@ impl Replica {
         };
         self.watches.skip_to(self.map.applied().index.0, snapshot.position.index.0);
         self.read_snapshots.clear();
+        arrived.map.stack_on(&self.map);
         let old = std::mem::replace(&mut self.map, arrived.map);
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);
         self.let_log_follow_map();
         (self.snapshot.taken, self.snapshot.unwritten) = (None, None);
         self.backlog.clear();
-        self.tables.installed(&self.map);
+        self.tables.installed(&self.map, arrived.streamed_bytes.is_some());
         self.snapshot.no_space = false;
         self.membership.installed(arrived.from, &self.map, &mut self.raft, host);
         self.waiting.lost_through(snapshot.position.index, host);

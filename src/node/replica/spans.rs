@@ -46,7 +46,7 @@ impl Replica {
         if self.span.writes.count() == 0 || !self.span.has_room(write.operation) {
             self.propose_span(host);
             (self.span.room, self.span.amplifying_writes) =
-                (self.raft.room_for_span(), self.tables.sizes.amplifying_writes);
+                (self.raft.room_for_span(), self.accounting.tightest.amplifying_writes);
         }
         if !(may_join && self.span.has_room(write.operation)) {
             return self.append_alone(write.payload(COMMAND, at).into(), host);

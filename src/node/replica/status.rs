@@ -1,6 +1,6 @@
 //! This node's status, node info and metrics.
 
-use super::{Host, Replica};
+use super::{Arrived, Host, Replica};
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES;
 use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
@@ -27,6 +27,11 @@ pub(super) struct Counts {
     pub(super) damage_found: u64,
     /// How often a damaged table was replaced.
     pub(super) repairs: u64,
+    pub(super) whole_maps_sent: u64,
+    pub(super) changes_sent: u64,
+    whole_maps_received: u64,
+    changes_received: u64,
+    snapshot_bytes_received: u64,
     writes: u64,
     write_batches: u64,
     transactions: u64,
@@ -36,6 +41,12 @@ pub(super) struct Counts {
 }
 
 impl Counts {
+    pub(super) fn arrived(&mut self, Arrived { snapshot, map, streamed_bytes, .. }: &Arrived) {
+        let is_whole = map.lacks_tables_through() == 0;
+        *if is_whole { &mut self.whole_maps_received } else { &mut self.changes_received } += 1;
+        self.snapshot_bytes_received += streamed_bytes.unwrap_or(snapshot.length);
+    }
+
     pub(super) fn asked(&mut self, ask: &Ask) {
         *match ask {
             Ask::Write(_) => &mut self.writes,
@@ -121,6 +132,11 @@ impl Replica {
             ("raft_leader_changes", self.counts.leader_changes),
             ("node_no_lead", self.config.no_lead.into()),
             ("node_snapshots_written", self.counts.snapshots_written),
+            ("node_snapshots_sent_whole", self.counts.whole_maps_sent),
+            ("node_snapshots_sent_changes", self.counts.changes_sent),
+            ("node_snapshots_received_whole", self.counts.whole_maps_received),
+            ("node_snapshots_received_changes", self.counts.changes_received),
+            ("node_snapshots_received_bytes", self.counts.snapshot_bytes_received),
             ("node_write_batches", self.counts.write_batches),
             ("node_span_transactions", self.counts.span_transactions),
             ("node_turn_commits", self.counts.turn_commits),

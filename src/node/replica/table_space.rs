@@ -5,10 +5,13 @@
 
 use std::time::Duration;
 
+use raftmap_storage::types::NodeId;
+
 use super::Replica;
 use crate::kv::Operation;
 use crate::wire::client::Refusal;
 use crate::wire::quota::QuotaSource;
+use crate::wire::table_report::TableReport;
 
 /// The automatic quota is this fraction of the disk: tables have up to one and a half times the map, and their merge needs it
 /// once more.
@@ -32,11 +35,27 @@ impl Replica {
         }
     }
 
-    /// The quota that the disk allows. It is rounded down, so that it does not follow every file of other programs.
-    pub(super) fn disk_quota(&self) -> Option<(u64, QuotaSource)> {
+    /// The bytes that the disk has for tables. They are rounded down, so that they do not follow every file of other programs.
+    pub(super) fn disk_space(&self) -> Option<u64> {
         let room = self.tables.room.0.filter(|room| *room > 0)?;
-        let space = room & u64::MAX << room.ilog2().saturating_sub(6);
-        Some((space / DISK_SHARE, QuotaSource::Disk { space }))
+        Some(room & u64::MAX << room.ilog2().saturating_sub(6))
+    }
+
+    /// The quota that a voter's disk allows, if its map may move to tables.
+    pub(super) fn disk_quota(&self, voter: NodeId) -> Option<(u64, QuotaSource)> {
+        let space = match voter == self.membership.id() {
+            true => self.disk_space().filter(|_| self.may_have_tables()),
+            false => self.membership.disk_space_of(voter),
+        }?;
+        Some((space / DISK_SHARE, QuotaSource::Disk { id: (!self.is_alone()).then_some(voter.0), space }))
+    }
+
+    /// Measures the disk now and then while it may set the quota of a cluster: no write shows a follower that it has room again.
+    pub(super) fn watch_disk(&mut self) {
+        let is_near = |space: u64| self.map.footprint() > space / DISK_SHARE / 2;
+        if !self.is_alone() && self.may_have_tables() && self.disk_space().is_some_and(is_near) {
+            self.tables.sweep_later();
+        }
     }
 
     /// Whether the map may move to tables. On a smaller disk no delete could ever be written.
@@ -62,19 +81,23 @@ impl Replica {
         if is_fresh { Ok(()) } else { Err(Refusal::Busy) }
     }
 
-    /// Whether this leader may propose a write to its map with tables. Returns the most memory that the write adds in TTLs.
+    /// Whether this leader may propose a write to a map that some voter has in tables. Returns the most memory that the write adds
+    /// in TTLs.
     pub(super) fn check_table_space(
         &mut self,
         now: Duration,
         operation: Operation<'_>,
     ) -> Result<u64, Refusal> {
-        if self.is_short_of_room() && operation.stores_values() {
-            self.check_measured(now)?;
-            return Err(self.refusal_for_room(now));
+        if operation.stores_values() {
+            if self.map.has_tables() && self.is_short_of_room() {
+                self.check_measured(now)?;
+                return Err(self.refusal_for_room(now));
+            }
+            self.check_room_of_quorum()?;
         }
         let growth = self.map.ttl_growth(operation);
         let (used, quota) =
-            (self.map.ttl_bytes(), self.tables.sizes.ttl_bytes << u32::from(operation.is_lock()));
+            (self.map.ttl_bytes(), self.accounting.tightest.ttl_bytes << u32::from(operation.is_lock()));
         if growth == 0 || used + self.accounting.reserved_for_ttls() + growth <= quota {
             return Ok(growth);
         }
@@ -84,6 +107,25 @@ impl Replica {
         } else {
             Refusal::AtQuota { used, quota, set_by: QuotaSource::Ttls }
         })
+    }
+
+    /// Whether a quorum has room for its merges. Without one, not even deletes would be committed for long.
+    fn check_room_of_quorum(&self) -> Result<(), Refusal> {
+        if !self.transfers.is_any_short_of_room() {
+            return Ok(());
+        }
+        let (configuration, report) = (self.raft.configuration(), |id| self.transfers.report_of(id));
+        if configuration.agrees(|voter| !report(voter.id).is_short_of_room) {
+            return Ok(());
+        }
+        sometimes!("a write was refused for the disks of the followers");
+        let merged = file_bytes_for(self.map.live_record_bytes()) * 5 / 2;
+        let has_room_after_merge = |TableReport { is_short_of_room, disk_space, .. }| {
+            !is_short_of_room
+                || disk_space.is_some_and(|space| space > merged + self.tables.sizes.log_bytes * 3)
+        };
+        let is_passing = configuration.agrees(|voter| has_room_after_merge(report(voter.id)));
+        Err(if is_passing { Refusal::Busy } else { Refusal::NoSpace })
     }
 
     /// `Busy` while a merge may make room.

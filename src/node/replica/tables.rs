@@ -105,9 +105,19 @@ impl Tables {
         self.wants_sweep |= map.has_tables();
     }
 
-    /// `map` has replaced the replica's.
-    pub(super) fn installed(&mut self, map: &StateMachine) {
-        (self.latest, self.has_whole_snapshot) = (Covered::of(map), map.has_tables());
+    /// `map` has replaced the replica's. Its snapshot file has all pairs, unless it was streamed.
+    pub(super) fn installed(&mut self, map: &StateMachine, is_streamed: bool) {
+        (self.latest, self.has_whole_snapshot) = (Covered::of(map), map.has_tables() && !is_streamed);
+    }
+
+    /// The index of the recorded snapshot, if tables have its pairs.
+    pub(super) fn base(&self) -> Option<Index> {
+        self.recorded.has_tables.then_some(self.recorded.index)
+    }
+
+    /// The live bytes of the newest snapshot, if its file has no pairs.
+    pub(super) fn latest_without_pairs(&self) -> Option<u64> {
+        (self.latest.has_tables && !self.has_whole_snapshot).then_some(self.latest.live_bytes)
     }
 
     /// This batch records the snapshot at `index`.
@@ -250,6 +260,7 @@ impl Replica {
                 (self.tables.is_sweeping, self.tables.room) = (false, (room, now));
                 self.tables.merges.reconsider();
                 self.tend_quota();
+                self.report_tables(host);
             }
         }
     }

@@ -142,7 +142,7 @@ impl Replica {
             return Ok(());
         }
         self.check_room()?;
-        let ttl_growth = if self.map.has_tables() { self.check_table_space(now, operation)? } else { 0 };
+        let ttl_growth = if self.is_beyond_memory() { self.check_table_space(now, operation)? } else { 0 };
         let growth = operation.growth_bound();
         let mut exemption = None;
         if let Some(quota) = self.quota_in_reach(growth)? {

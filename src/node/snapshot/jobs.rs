@@ -13,17 +13,17 @@ use raftmap_net::Peers;
 use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{Header, Reader, SnapshotError, Writer, file_name};
-use raftmap_storage::table::{Table, TableDir, TableError};
+use raftmap_storage::table::{TableDir, TableError};
 use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 
 use super::backup::Images;
 use super::load::Building;
 use super::pace::{Pace, PauseRequest};
+use super::send::Sending;
 use super::tables;
 use crate::kv::{Chunks, Image, RestoreError, StateMachine};
 use crate::node::format;
 use crate::node::io::inbox::{Inbox, Lane};
-use crate::node::io::peers;
 use crate::node::io::state_files::StateFiles;
 use crate::node::io::worker::{self, Threading, WorkSender, WorkerEnd};
 use crate::node::log::evicted::ReadJob;
@@ -32,9 +32,8 @@ use crate::node::replica::{Input, Job};
 use crate::node::shared::{CloseOnDrop, Shared, lock};
 use crate::node::stop::{StopReason, chain};
 use crate::node::tables::damage::Damage;
-use crate::node::tables::jobs::{Runner, TableEvent, TableJob, stop_reason, stops_node};
+use crate::node::tables::jobs::{Runner, TableEvent, TableJob};
 use crate::node::tables::threads::TableThreads;
-use crate::raft::Incarnation;
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::wire::client::{Answer, Refusal, Response};
 use crate::wire::peer::Announcement;
@@ -112,7 +111,7 @@ impl JobSender {
         // The next table must not wait behind a job that reads all others.
         let reads_tables = match &job {
             Job::Digest { image, .. } => image.has_tables(),
-            Job::SendSnapshot { tables, .. } => !tables.is_empty(),
+            Job::SendSnapshot { tables, stream, .. } => !tables.is_empty() || stream.is_some(),
             job => matches!(job, Job::Tables(_)),
         };
         if let Some(job) = if reads_tables { (self.on_tables)(job) } else { Some(job) } {
@@ -204,12 +203,12 @@ impl<F: Fs> Running<F> {
                     report,
                 );
             }
-            Job::SendSnapshot { peer, term, snapshot, tables, configuration } => {
-                self.send(
-                    peer,
-                    Announcement { term, snapshot, membership: configuration.membership() },
-                    tables,
-                );
+            Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
+                let Some(peers) = &self.jobs.peers else { return };
+                let announcement = Announcement { term, snapshot, membership: configuration.membership() };
+                let (fs, dir, shared, threads) =
+                    (fs.clone(), dir.clone(), shared.clone(), self.threads.clone());
+                Sending { fs, dir, shared, threads, peer, announcement }.start(peers, tables, stream);
             }
             Job::Discard { map } => drop(map),
             Job::ReadEvicted(read_job) => run_read_job(read_job, &shared.inbox),
@@ -235,19 +234,6 @@ impl<F: Fs> Running<F> {
                 shared.clients.reply(client, Response { id, body });
             }
         }
-    }
-
-    fn send(&self, peer: Incarnation, announcement: Announcement, tables: Vec<Table>) {
-        let Jobs { fs, dir, shared, peers: Some(peers), .. } = &self.jobs else { return };
-        let whole = |own| match tables::whole((fs, dir), own, tables, || self.threads.is_cancelled()) {
-            Ok(whole) => whole.ok_or_else(|| "the node stops".to_owned()),
-            Err(LoadError::File(error)) if stops_node(&error) => {
-                shared.stop_for(stop_reason(&error));
-                Err(chain(&error))
-            }
-            Err(error) => Err(chain(&error)),
-        };
-        peers::send_snapshot((fs, dir), peers, shared, peer, announcement, whole);
     }
 }
 

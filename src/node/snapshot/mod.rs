@@ -5,4 +5,6 @@ pub mod jobs;
 pub(super) mod load;
 pub(super) mod pace;
 pub mod receive;
+pub(super) mod send;
+pub mod stream;
 pub mod tables;

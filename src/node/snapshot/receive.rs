@@ -11,13 +11,15 @@ use raftmap_storage::types::{ClusterId, NodeId, SnapshotId};
 
 use super::jobs::{self, LoadError};
 use super::load::Building;
+use super::stream::Incoming;
 use super::tables::Spilling;
+use crate::kv::StateMachine;
 use crate::node::format;
 use crate::node::host::Arrived;
 use crate::node::shared::lock;
 use crate::node::stop::{StopReason, chain};
 use crate::raft::membership::configuration::Configuration;
-use crate::wire::peer::Announcement;
+use crate::wire::peer::{Announcement, Offer};
 
 /// Maximum size of a snapshot that a leader may send.
 const SNAPSHOT_MAX: u64 = 1 << 40;
@@ -30,9 +32,33 @@ pub struct Arrivals<F: Fs> {
     guard: Option<DirGuard<F>>,
     /// Where the pairs of a snapshot go that has more than this many bytes.
     tables: Option<(Arc<TableDir<F>>, u64)>,
-    /// An interrupted transfer. A new transfer with the same digest resumes it.
-    broken_off: Arc<Mutex<Option<Receiver<F>>>>,
+    /// An interrupted transfer. A new transfer of the same content resumes it.
+    broken_off: Arc<Mutex<Option<(Content, Work<F>)>>>,
     progress: Gauge,
+}
+
+/// What identifies the bytes of a transfer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+struct Content {
+    snapshot: SnapshotId,
+    changes_after: Option<u64>,
+    length: u64,
+}
+
+/// What has arrived of a transfer.
+enum Work<F: Fs> {
+    /// A snapshot file with all pairs, and its map so far.
+    File(Box<Receiver<F>>, Option<Loading<F>>),
+    Stream(Box<Incoming<F>>),
+}
+
+impl<F: Fs> Work<F> {
+    fn offset(&self) -> u64 {
+        match self {
+            Self::File(receiver, _) => receiver.offset(),
+            Self::Stream(incoming) => incoming.offset(),
+        }
+    }
 }
 
 /// A shared view of the progress of an incoming snapshot.
@@ -138,33 +164,35 @@ impl<F: Fs> Arrivals<F> {
     /// # Errors
     /// The announcement is invalid, or the snapshot cannot be accepted.
     pub fn accept(&self, from: NodeId, announcement: &[u8], length: u64) -> Result<Arriving<F>, Refused> {
-        let announcement = Announcement::decode(announcement).map_err(|error| error.to_string())?;
+        let Offer { announcement, changes_after } =
+            Offer::decode(announcement).map_err(|error| error.to_string())?;
         let snapshot = announcement.snapshot;
-        if snapshot.length != length {
+        if changes_after.is_none() && snapshot.length != length {
             return Err(
                 format!("the announcement says {} bytes, the stream {length}", snapshot.length).into()
             );
         }
-        let kept = lock(&self.broken_off).take().filter(|kept| *kept.id() == snapshot);
-        let mut receiver = match kept {
-            Some(receiver) => receiver,
-            None => self.begin(snapshot)?,
-        };
-        // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
-        receiver.rewind();
-        let work = Some((receiver, None));
-        let arriving = Arriving { arrivals: self.clone(), from, announcement, work };
+        let content = Content { snapshot, changes_after, length };
+        let kept = lock(&self.broken_off).take().filter(|(kept, _)| *kept == content);
+        let work = Some(kept.map_or_else(|| self.begin(content), |(_, work)| Ok(work))?);
+        let arriving = Arriving { arrivals: self.clone(), from, announcement, content, work };
         // Check for space first: otherwise every retry would fill the disk for nothing.
         self.find_room(length.saturating_sub(arriving.offset()))?;
         Ok(arriving)
     }
 
-    fn begin(&self, snapshot: SnapshotId) -> Result<Receiver<F>, SnapshotError> {
-        let receiver = Receiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_MAX)?;
-        Ok(match &self.guard {
-            Some(guard) => receiver.guarded(guard.clone()),
-            None => receiver,
-        })
+    fn begin(&self, Content { snapshot, changes_after, length }: Content) -> Result<Work<F>, Refused> {
+        let mut receiver = Receiver::create(self.fs.clone(), &self.dir, snapshot, SNAPSHOT_MAX)?;
+        if let Some(guard) = &self.guard {
+            receiver = receiver.guarded(guard.clone());
+        }
+        match (changes_after, &self.tables) {
+            (None, _) => Ok(Work::File(receiver.into(), None)),
+            (Some(after), Some((dir, _))) => {
+                Ok(Work::Stream(Incoming::new(receiver, dir, after, length)?.into()))
+            }
+            (Some(_), None) => Err("this node takes no tables".to_owned().into()),
+        }
     }
 
     /// Passes the next chunk to the map, if it has arrived. Where the map is built is decided at the first.
@@ -218,14 +246,20 @@ pub struct Arriving<F: Fs> {
     arrivals: Arrivals<F>,
     from: NodeId,
     announcement: Announcement,
+    content: Content,
     /// `None` once it has ended, or failed: a receiver that failed once takes nothing more.
-    work: Option<(Receiver<F>, Option<Loading<F>>)>,
+    work: Option<Work<F>>,
 }
 
 impl<F: Fs> Arriving<F> {
     /// The number of bytes received.
     pub fn offset(&self) -> u64 {
-        self.work.as_ref().map_or(0, |(receiver, _)| receiver.offset())
+        self.work.as_ref().map_or(0, Work::offset)
+    }
+
+    /// Whether the sender reads the bytes from its tables, and so may fall silent while it passes unchanged ones.
+    pub fn is_stream(&self) -> bool {
+        self.content.changes_after.is_some()
     }
 
     /// Takes its next bytes.
@@ -233,17 +267,22 @@ impl<F: Fs> Arriving<F> {
     /// # Errors
     /// The transfer is over.
     pub fn chunk(&mut self, bytes: &[u8]) -> Result<(), Refused> {
-        let (mut receiver, mut building) = self.take_work()?;
-        receiver.write(bytes)?;
-        // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time out.
-        for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
-            if !self.arrivals.load_next(&mut receiver, &mut building)? {
-                break;
+        let mut work = self.take_work()?;
+        match &mut work {
+            Work::Stream(incoming) => incoming.feed(bytes)?,
+            Work::File(receiver, loading) => {
+                receiver.write(bytes)?;
+                // After a resume the map catches up at twice the transfer's pace. Catching up at once would make the sender time
+                // out.
+                for _ in 0..2 * bytes.len().div_ceil(CHUNK) {
+                    if !self.arrivals.load_next(receiver, loading)? {
+                        break;
+                    }
+                }
             }
         }
-        *lock(&self.arrivals.progress.0) =
-            Some(Progress { here: receiver.offset(), of: receiver.id().length });
-        self.work = Some((receiver, building));
+        *lock(&self.arrivals.progress.0) = Some(Progress { here: work.offset(), of: self.content.length });
+        self.work = Some(work);
         Ok(())
     }
 
@@ -252,27 +291,48 @@ impl<F: Fs> Arriving<F> {
     /// # Errors
     /// The snapshot does not match its announcement, or cannot be stored.
     pub fn finish(mut self) -> Result<Arrived, Refused> {
-        let (mut receiver, mut building) = self.take_work()?;
-        while self.arrivals.load_next(&mut receiver, &mut building)? {}
+        let (configuration, map) = match self.take_work()? {
+            Work::File(receiver, loading) => self.finish_file(*receiver, loading)?,
+            Work::Stream(incoming) => incoming
+                .finish((&self.arrivals.fs, &self.arrivals.dir), |reader| self.configuration_of(reader))?,
+        };
+        format::require(self.arrivals.guard.as_ref(), &configuration)?;
+        let Announcement { term, snapshot, .. } = self.announcement;
+        let streamed_bytes = self.is_stream().then_some(self.content.length);
+        Ok(Arrived { from: self.from, term, snapshot, configuration, map, streamed_bytes })
+    }
+
+    fn finish_file(
+        &self,
+        mut receiver: Receiver<F>,
+        mut loading: Option<Loading<F>>,
+    ) -> Result<(Arc<Configuration>, StateMachine), Refused> {
+        while self.arrivals.load_next(&mut receiver, &mut loading)? {}
         receiver.publish()?;
-        let Arrivals { fs, dir, cluster, .. } = &self.arrivals;
-        let Announcement { term, snapshot, membership } = self.announcement.clone();
-        let reader = Reader::open_verified(fs, dir, &snapshot)?;
-        let configuration = jobs::own_configuration(&reader, *cluster)?;
-        if configuration.membership() != membership {
-            return Err("the snapshot and its announcement list different members".to_owned().into());
-        }
-        let map = match building.unwrap_or_else(|| Loading::InMemory(Building::new(0))) {
+        let reader = Reader::open_verified(&self.arrivals.fs, &self.arrivals.dir, &self.content.snapshot)?;
+        let configuration = self.configuration_of(&reader)?;
+        let map = match loading.unwrap_or_else(|| Loading::InMemory(Building::new(0))) {
             Loading::InMemory(building) => {
                 jobs::as_named(building.finish().map_err(LoadError::from)?, &reader)?
             }
             Loading::OnDisk(spilling) => spilling.finish(&reader)?,
         };
-        format::require(self.arrivals.guard.as_ref(), &configuration)?;
-        Ok(Arrived { from: self.from, term, snapshot, configuration, map })
+        Ok((configuration, map))
     }
 
-    fn take_work(&mut self) -> Result<(Receiver<F>, Option<Loading<F>>), Refused> {
+    /// The configuration in the file, if that is of this cluster and as announced.
+    fn configuration_of(&self, reader: &Reader) -> Result<Arc<Configuration>, Refused> {
+        let configuration = jobs::own_configuration(reader, self.arrivals.cluster)?;
+        if configuration.membership() != self.announcement.membership {
+            return Err("the snapshot and its announcement list different members".to_owned().into());
+        }
+        if self.is_stream() && !configuration.cluster_version.has_tables() {
+            return Err("the snapshot's cluster version allows no tables".to_owned().into());
+        }
+        Ok(configuration)
+    }
+
+    fn take_work(&mut self) -> Result<Work<F>, Refused> {
         self.work.take().ok_or_else(|| "the transfer has ended".to_owned().into())
     }
 }
@@ -280,11 +340,15 @@ impl<F: Fs> Arriving<F> {
 impl<F: Fs> Drop for Arriving<F> {
     fn drop(&mut self) {
         *lock(&self.arrivals.progress.0) = None;
-        let Some((receiver, _)) = self.work.take() else { return };
-        let left = receiver.id().length.saturating_sub(receiver.offset());
+        let Some(mut work) = self.work.take() else { return };
+        // The partial map is not kept for a transfer that may never resume, so it is rebuilt from the file.
+        if let Work::File(receiver, loading) = &mut work {
+            receiver.rewind();
+            *loading = None;
+        }
         // On a full disk the partial file would take space that the log needs.
-        if self.arrivals.find_room(left).is_ok() {
-            *lock(&self.arrivals.broken_off) = Some(receiver);
+        if self.arrivals.find_room(self.content.length.saturating_sub(work.offset())).is_ok() {
+            *lock(&self.arrivals.broken_off) = Some((self.content, work));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The snapshots of a map with tables. Such a snapshot is a table of the frozen tree, and a small file with the sessions and the
-//! TTLs. Tables never travel: a member is sent the whole map in the form that every release reads, and builds its own.
+//! TTLs. A member without tables is sent the whole map in the form that every release reads, and others a
+//! [stream](super::stream).
 
 use std::path::Path;
 

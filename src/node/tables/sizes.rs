@@ -13,6 +13,7 @@ const SHARE_UNKNOWN: u64 = 256 << 20;
 /// A larger tree makes a restart slow, and saves few merges.
 const TREE_BYTES_MAX: u64 = 128 << 20;
 const LOG_BYTES_MIN: u64 = 1 << 20;
+const TRAILING_BYTES_MAX: u64 = 256 << 20;
 const SLACK_BYTES_MAX: u64 = 16 << 20;
 /// Each concurrent cold read may hold a response of two mebibytes, and its thread a heap of its own.
 const MEMORY_PER_READER: u64 = 16 << 20;
@@ -31,6 +32,8 @@ pub struct TableSizes {
     pub lookups: u64,
     /// The log's bound, if the configured one is higher. A restart applies the whole log to the tree.
     pub log_bytes: u64,
+    /// The compacted log that a leader keeps on its disk for a member that lags, or is being sent a snapshot.
+    pub trailing_bytes: u64,
     /// The size of the block cache.
     pub cache_bytes: u64,
     /// The memory of all TTLs, beyond which new ones are refused. Locks may have twice as much.
@@ -68,6 +71,7 @@ impl TableSizes {
             tree_bytes,
             lookups: 16_384,
             log_bytes: (2 * tree_bytes).max(LOG_BYTES_MIN),
+            trailing_bytes: (8 * tree_bytes).min(TRAILING_BYTES_MAX),
             cache_bytes: share,
             ttl_bytes: share / 2,
             held_tree_bytes: share,

@@ -56,7 +56,14 @@ impl World {
                 Job::SendSnapshot { peer, term, snapshot, .. } => {
                     let (image, configuration) = self.nodes[at].1.written.as_ref().expect("it was written");
                     let (map, configuration) = (map_of(image), configuration.clone());
-                    let arrived = Arrived { from: member(at).id, term, snapshot, configuration, map };
+                    let arrived = Arrived {
+                        from: member(at).id,
+                        term,
+                        snapshot,
+                        configuration,
+                        map,
+                        streamed_bytes: None,
+                    };
                     self.step(at, Input::SnapshotSent { peer, result: Ok(snapshot) });
                     self.step(peer.id.0 as usize - 1, Input::SnapshotArrived(Box::new(arrived)));
                 }

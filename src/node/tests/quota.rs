@@ -1,11 +1,13 @@
 //! The quota: which writes a leader refuses, and which go on.
 
-use super::members::founded_with;
+use super::members::{founded_as, founded_with};
 use super::*;
 use crate::kv::{Condition, Keys, Transact, Transaction};
 use crate::node::replica::automatic_quota;
+use crate::node::tables::sizes::TableSizes;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::wire::quota::QuotaSource;
+use crate::wire::table_report::TableReport;
 
 const MINUTE: Duration = Duration::from_secs(60);
 
@@ -292,4 +294,80 @@ fn no_quota_is_set_while_a_member_keeps_the_way_back_to_0_2_open() {
             "`member remove` warns by this"
         );
     }
+}
+
+const MIB: u64 = 1 << 20;
+
+/// Members with 96 MiB of memory each, which allow a map of 16 MiB, and with these disks.
+fn with_disks(protocols: [Version; 3], disks: [u64; 3]) -> Writer {
+    let adjust = |config| ReplicaConfig { tables: TableSizes::for_memory(Some(96 * MIB)), ..config };
+    let mut world = founded_as(Some(MIB), protocols, adjust);
+    world.nodes.iter_mut().zip(disks).for_each(|(node, disk)| node.0.found_tables(Some(disk * MIB), false));
+    world.give_memory([96 * MIB; 3]);
+    let leader = world.leader();
+    Writer { session: world.open(leader), world, leader, sequence: 0 }
+}
+
+fn quotas(world: &World) -> Vec<(Option<u64>, Option<QuotaSource>)> {
+    let mut all: Vec<_> =
+        world.nodes.iter().map(|node| node.0.quota()).map(|it| (it.limit, it.set_by)).collect();
+    all.dedup();
+    all
+}
+
+#[test]
+fn the_quota_follows_the_smallest_disk_and_is_never_less_than_memory_allows() {
+    let on_disk =
+        |id, space| (Some(space * MIB / 3), Some(QuotaSource::Disk { id: Some(id), space: space * MIB }));
+    let mut world = with_disks([Version::V4; 3], [768, 384, 1_536]).world;
+    assert_eq!(quotas(&world), [on_disk(2, 384)]);
+    // The first report after a restart may come before the disk is measured.
+    world.nodes[1].0.found_tables(None, false);
+    world.connect(1);
+    world.give_memory([96 * MIB; 3]);
+    assert_eq!(world.nodes[0].0.quota().limit, on_disk(2, 384).0);
+    world.nodes[1].0.found_tables(Some(24 * MIB), false);
+    world.give_memory([96 * MIB; 3]);
+    assert_eq!(quotas(&world), [(Some(16 * MIB), Some(QuotaSource::Member { id: 2, memory: 96 * MIB }))]);
+}
+
+#[test]
+fn the_quota_follows_memory_while_a_member_cannot_run_cluster_version_4() {
+    let world = with_disks([Version::V4, Version::V3, Version::V4], [768; 3]).world;
+    assert_eq!(quotas(&world), [(Some(16 * MIB), Some(QuotaSource::Member { id: 1, memory: 96 * MIB }))]);
+}
+
+#[test]
+fn a_leader_with_much_memory_keeps_the_ttls_within_the_memory_of_a_follower_with_tables() {
+    let mut writer = with_disks([Version::V4; 3], [768; 3]);
+    let mut memory = [6_000; 3];
+    memory[writer.leader] = 15 * MIB;
+    writer.world.give_memory(memory);
+    writer.put("beyond the memory of the followers", 2_000).expect("their disks have room");
+    let leased = |writer: &mut Writer, number: u8| {
+        let transaction = Transaction::new().put_for(vec![number; 100], "", MINUTE);
+        writer.commit(transaction)
+    };
+    let refusal = (0..10).find_map(|number| leased(&mut writer, number).err());
+    assert!(
+        matches!(refusal, Some(Refusal::AtQuota { quota: 500, set_by: QuotaSource::Ttls, .. })),
+        "{refusal:?}"
+    );
+}
+
+#[test]
+fn values_are_refused_while_no_quorum_has_room_for_its_merges() {
+    let mut writer = with_disks([Version::V4; 3], [768; 3]);
+    let mut memory = [6_000; 3];
+    memory[writer.leader] = 15 * MIB;
+    writer.world.give_memory(memory);
+    writer.put("key", 2_000).expect("it fits");
+    let report = TableReport { base: 1, map_bytes: Some(0), disk_space: Some(4_000), is_short_of_room: true };
+    for (short, expected) in [(1, None), (2, Some(Refusal::NoSpace))] {
+        let from = member((writer.leader + short) % 3).id;
+        writer.world.step(writer.leader, Input::Link(PeerEvent::Note(from, Note::Tables(report))));
+        assert_eq!(writer.put("key", 2_000).err(), expected);
+    }
+    let delete = writer.numbered(Command::Delete { key: "key".into() });
+    writer.world.call(writer.leader, delete).expect("deletes go on");
 }

@@ -237,6 +237,7 @@ fn arrived(from: usize, term: Term, index: u64, limits: Limits) -> Input {
     let mut map = StateMachine::new(limits);
     (1..=index).for_each(|at| map.skip(Position::new(at, term.0)));
     Input::SnapshotArrived(Box::new(Arrived {
+        streamed_bytes: None,
         from: NodeId(from as u64 + 1),
         term,
         snapshot: SnapshotId { position: map.applied(), length: 1, digest: [0; 32] },

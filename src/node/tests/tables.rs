@@ -34,6 +34,7 @@ fn sizes() -> TableSizes {
     TableSizes {
         map_bytes: TREE_BYTES as u64,
         tree_bytes: TREE_BYTES as u64,
+        trailing_bytes: 0,
         block_bytes: 64,
         slack_bytes: 1 << 20,
         ..TableSizes::for_memory(None)
@@ -172,11 +173,12 @@ impl Large {
                 jobs::write_own(target, &tables, (image, &configuration), drop, |input| inputs.push(input));
             }
             Job::Tables(job) => inputs.extend(job.run(&tables, &NoReadAhead)),
-            Job::SendSnapshot { peer, term, snapshot, tables, configuration } => {
+            Job::SendSnapshot { peer, term, snapshot, tables, stream: None, configuration } => {
                 let own = Reader::open(&fs, dir, &snapshot).unwrap();
                 let sent = whole((&fs, dir), own, tables, || false).unwrap().unwrap();
                 let (from, map) = (member(at).id, jobs::map_of(&sent).unwrap());
-                let arrived = Arrived { from, term, snapshot: *sent.id(), configuration, map };
+                let arrived =
+                    Arrived { from, term, snapshot: *sent.id(), configuration, map, streamed_bytes: None };
                 self.world.step(peer.id.0 as usize - 1, Input::SnapshotArrived(arrived.into()));
                 inputs.push(Input::SnapshotSent { peer, result: Ok(snapshot) });
             }
@@ -383,6 +385,21 @@ fn a_snapshot_overtakes_a_batch_that_is_out() {
 }
 
 #[test]
+fn a_follower_that_lags_by_a_few_tables_is_sent_the_log() {
+    let adjust =
+        |config| ReplicaConfig { tables: TableSizes { trailing_bytes: 1 << 20, ..sizes() }, ..config };
+    let mut large = Large::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let (leader, follower) = (large.leader, (large.leader + 1) % 3);
+    large.world.cut = vec![follower];
+    large.fill_tree();
+    large.work();
+    large.world.cut.clear();
+    large.pass(50);
+    assert_eq!(large.replica(follower).map().applied(), large.replica(leader).map().applied());
+    assert!(large.replica(follower).map().has_tables(), "a snapshot would have arrived in memory");
+}
+
+#[test]
 fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
     let mut large = Large::three();
     let (leader, follower) = (large.leader, (large.leader + 1) % 3);
@@ -393,9 +410,12 @@ fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
     map.freeze();
     map.replace_frozen(&dir.receive(TableName { after: 0, through: 1 }, 0).unwrap().publish().unwrap());
     let (from, term) = (member(leader).id, large.replica(leader).soft_state().term);
-    large
-        .world
-        .step(follower, Input::SnapshotArrived(Arrived { from, term, snapshot, configuration, map }.into()));
+    large.world.step(
+        follower,
+        Input::SnapshotArrived(
+            Arrived { from, term, snapshot, configuration, map, streamed_bytes: None }.into(),
+        ),
+    );
     large.pass(1);
     assert_eq!(dir.list().unwrap(), needed);
 }

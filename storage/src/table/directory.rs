@@ -88,6 +88,14 @@ impl<F: Fs> TableDir<F> {
         Ok(names.iter().filter_map(|name| TableName::parse(name)).collect())
     }
 
+    /// The index up to which the tables leave no gap.
+    ///
+    /// # Errors
+    /// The directory cannot be listed.
+    pub fn covered(&self) -> Result<u64, SnapshotError> {
+        Ok(cover(&self.list()?, u64::MAX).map_or_else(|gap| gap.after, |_| u64::MAX))
+    }
+
     /// Opens one table.
     ///
     /// # Errors

@@ -8,6 +8,8 @@ use super::{Access, Part, Record, TableError};
 /// Which tombstones a merge with the oldest table keeps. Any other merge keeps all: they hide pairs of older tables.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tombstones {
+    /// All, so that the horizon stays.
+    KeepAll,
     /// Those that the oldest table did not have yet, for members that catch up.
     KeepRecent,
     /// None.
@@ -30,6 +32,7 @@ impl Changes {
             _ if oldest.after > 0 => 0,
             Tombstones::KeepRecent => oldest.through,
             Tombstones::DropAll => through,
+            Tombstones::KeepAll => tables.first()?.horizon(),
         };
         Some(Self { tables: tables.into(), name: TableName { after: oldest.after, through }, horizon })
     }
@@ -57,6 +60,11 @@ impl Changes {
         self.horizon
     }
 
+    /// The tables that have the changes, oldest first.
+    pub fn tables(&self) -> &[Table] {
+        &self.tables
+    }
+
     /// Passes the records to `take` in key order, until `is_cancelled`. Returns whether it has passed all. Blocks on the disk.
     ///
     /// # Errors
@@ -66,6 +74,20 @@ impl Changes {
         is_cancelled: impl Fn() -> bool,
         mut take: impl FnMut(Record<'_>) -> Result<(), TableError>,
     ) -> Result<bool, TableError> {
+        let mut records = self.records_after(&[])?;
+        while !is_cancelled() {
+            if !records.step(&mut take)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// The records whose keys are above `key`; all of them if that is empty. Blocks on the disk.
+    ///
+    /// # Errors
+    /// A table cannot be read.
+    pub fn records_after(&self, key: &[u8]) -> Result<Records, TableError> {
         let of_table = |(age, table): (usize, &Table)| {
             [(Part::Pairs, self.name.after), (Part::Tombstones, self.name.after.max(self.horizon))].map(
                 |(part, after)| {
@@ -75,32 +97,53 @@ impl Changes {
             )
         };
         let mut inputs: Vec<_> = self.tables.iter().rev().enumerate().flat_map(of_table).collect();
+        inputs.iter_mut().try_for_each(|input| input.cursor.seek(key))?;
         inputs.retain(|input| input.cursor.key().is_some());
         inputs.sort_by(|one, other| one.rank().cmp(&other.rank()));
-        let mut last: Option<Vec<u8>> = None;
-        while let Some(first) = inputs.first_mut() {
-            if is_cancelled() {
-                return Ok(false);
+        Ok(Records { inputs, last: (!key.is_empty()).then(|| key.into()) })
+    }
+}
+
+/// A position in the records of [`Changes`].
+#[derive(Debug)]
+pub struct Records {
+    /// In the order of their ranks.
+    #[allow(clippy::vec_box, reason = "they are rotated at each step")]
+    inputs: Vec<Box<Input>>,
+    last: Option<Vec<u8>>,
+}
+
+impl Records {
+    /// Moves past one record of one table, and passes it to `take` unless it is left out. `false`: there was none.
+    ///
+    /// # Errors
+    /// A table cannot be read, or `take` has failed. No further step may follow.
+    #[inline]
+    pub fn step(
+        &mut self,
+        take: impl FnOnce(Record<'_>) -> Result<(), TableError>,
+    ) -> Result<bool, TableError> {
+        let Self { inputs, last } = self;
+        let Some(first) = inputs.first_mut() else { return Ok(false) };
+        if first.cursor.key() != last.as_deref() {
+            first.cursor.key().unwrap_or_default().clone_into(last.get_or_insert_default());
+            if first.cursor.version()? > first.after {
+                take(first.cursor.record()?)?;
             }
-            if first.cursor.key() != last.as_deref() {
-                first.cursor.key().unwrap_or_default().clone_into(last.get_or_insert_default());
-                if first.cursor.version()? > first.after {
-                    take(first.cursor.record()?)?;
-                }
-            }
-            first.cursor.step()?;
-            if first.cursor.key().is_none() {
-                inputs.remove(0);
-            } else {
-                let passed = inputs[1..].iter().take_while(|other| other.rank() < inputs[0].rank()).count();
-                inputs[..=passed].rotate_left(1);
-            }
+        }
+        first.cursor.step()?;
+        if first.cursor.key().is_none() {
+            inputs.remove(0);
+        } else {
+            let passed = inputs[1..].iter().take_while(|other| other.rank() < inputs[0].rank()).count();
+            inputs[..=passed].rotate_left(1);
         }
         Ok(true)
     }
 }
 
 /// One part of one table.
+#[derive(Debug)]
 struct Input {
     cursor: Cursor,
     /// 0 for the newest table.

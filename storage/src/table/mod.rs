@@ -37,7 +37,7 @@ mod write;
 pub use self::cache::BlockCache;
 pub use self::cursor::{Cursor, Direction};
 pub use self::directory::TableDir;
-pub use self::merge::{Changes, Tombstones};
+pub use self::merge::{Changes, Records, Tombstones};
 pub use self::name::{TableName, cover};
 pub use self::read::{Found, Table};
 pub use self::removed::RemovedRange;

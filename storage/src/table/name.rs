@@ -20,6 +20,11 @@ impl TableName {
         let parsed = Self { after: number(after)?, through: number(through)? };
         (parsed.after < parsed.through && parsed.to_string() == name).then_some(parsed)
     }
+
+    /// Whether a table of this name makes one of the other superfluous.
+    pub fn contains(self, other: Self) -> bool {
+        self.after <= other.after && other.through <= self.through
+    }
 }
 
 impl fmt::Display for TableName {

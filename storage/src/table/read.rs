@@ -119,7 +119,12 @@ impl Table {
 
     /// The bytes of its keys and values, and [`RECORD_OVERHEAD`] for each record.
     pub fn record_bytes(&self) -> u64 {
-        self.0.footer.parts.iter().flatten().map(|part| part.bytes + part.records * RECORD_OVERHEAD).sum()
+        self.bytes_of(Part::Pairs) + self.bytes_of(Part::Tombstones)
+    }
+
+    /// One part's share of the [`record_bytes`](Self::record_bytes).
+    pub fn bytes_of(&self, part: Part) -> u64 {
+        self.part(part).map_or(0, |part| part.bytes + part.records * RECORD_OVERHEAD)
     }
 
     /// The first and the last key of a part; `None` if it has no records.

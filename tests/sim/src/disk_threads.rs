@@ -292,8 +292,8 @@ impl World {
             Job::Discard { map } => drop(map),
             Job::ReadEvicted(_) | Job::Tables(_) => unreachable!("it has a thread of its own"),
             Job::HoldImage { .. } | Job::GivePart { .. } => unreachable!("no client here takes backups"),
-            Job::SendSnapshot { peer, term, snapshot, tables, configuration } => {
-                self.send_snapshot(at, peer, term, (snapshot, tables), configuration.membership());
+            Job::SendSnapshot { peer, term, snapshot, tables, stream, configuration } => {
+                self.send_snapshot(at, peer, term, (snapshot, tables, stream), configuration.membership());
             }
             Job::Digest { client, id, image } => {
                 let digest = self.nodes[at].inspect(|| image.digest()).unwrap();

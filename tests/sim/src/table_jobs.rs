@@ -100,7 +100,8 @@ fn changes_files(job: &Job) -> bool {
 
 /// Whether the node gives this job a thread of its own.
 pub fn is_on_tables(job: &Job) -> bool {
-    matches!(job, Job::Tables(_)) || matches!(job, Job::SendSnapshot { tables, .. } if !tables.is_empty())
+    matches!(job, Job::Tables(_))
+        || matches!(job, Job::SendSnapshot { tables, stream, .. } if !tables.is_empty() || stream.is_some())
 }
 
 /// Runs `work` on a disk that has this fault in place of its others, if there is one.

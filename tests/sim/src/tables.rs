@@ -70,6 +70,7 @@ pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
         block_bytes: dice.pick(&[64, 64, 64, 512]),
         tables: dice.pick(&[2, 4, 8, 96]),
         slack_bytes: dice.pick(&[0, 200, 5_000]),
+        trailing_bytes: dice.pick(&[0, 0, 4_000, 1 << 20]),
         readers: dice.pick(&[1, 2, 4]),
         batch_keys: dice.pick(&[1, 4, 1_024]),
         amplifying_writes: 16,

@@ -1,12 +1,14 @@
 //! Snapshots on their way from one node to another: pieces of a file over a link that may break, resumed
 //! where it broke off. The bytes go through the code that production uses.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::node::replica::Input;
 use raftmap::node::snapshot::jobs::LoadError;
 use raftmap::node::snapshot::receive::{Arriving, Refused};
+use raftmap::node::snapshot::stream::{Outgoing, SendError};
 use raftmap::node::snapshot::tables::whole;
 use raftmap::node::tables::jobs::{stop_reason, stops_node};
 use raftmap::raft::Incarnation;
@@ -15,7 +17,7 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::Reader;
 use raftmap::storage::table::Table;
 use raftmap::storage::types::{Membership, SnapshotId, Term};
-use raftmap::wire::peer::Announcement;
+use raftmap::wire::peer::{Announcement, Offer};
 
 use crate::net::End;
 use crate::world::{Event, World};
@@ -33,10 +35,16 @@ pub struct Transfer {
     receiving: Option<(u64, Arriving<ModelFs>)>,
     snapshot: SnapshotId,
     announcement: Bytes,
-    raw: Bytes,
+    body: Body,
+    length: usize,
     piece: usize,
     /// Between two pieces: bulk gives way to everything else.
     pause: Duration,
+}
+
+enum Body {
+    File(Bytes),
+    Stream(Arc<Outgoing>),
 }
 
 impl Transfer {
@@ -52,34 +60,26 @@ impl World {
         from: usize,
         peer: Incarnation,
         term: Term,
-        (snapshot, tables): (SnapshotId, Vec<Table>),
+        (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<Outgoing>>),
         membership: Membership,
     ) {
-        let node = &self.nodes[from];
-        let own = match Reader::open(&node.disk, node.dir(), &snapshot) {
-            Ok(reader) => reader,
-            Err(_) => {
-                // A purge may have come first; the leader tries again with its newest one.
-                self.trace.sometimes("a snapshot to be sent was gone");
-                self.push(from, Input::SnapshotSpoiled(snapshot));
-                return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
-            }
-        };
-        let Some(whole) = self.with_all_pairs(from, own, tables) else {
+        let changes_after = stream.as_ref().map(|stream| stream.after());
+        let Some((sent, body, length)) = self.open_body(from, snapshot, tables, stream) else {
             return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
         };
-        let (node, raw) = (&self.nodes[from], whole.raw());
+        let node = &self.nodes[from];
         self.transfers_begun += 1;
         let number = self.transfers_begun;
         // At most 64 pieces: a transfer ends, however slow.
-        let piece = (self.schedule.between(50, 2_000) as usize).max(raw.len() / 64);
+        let piece = (self.schedule.between(50, 2_000) as usize).max(length / 64);
         let pause = Duration::from_millis(self.schedule.pick(&[0, 0, 5, 50]));
         let from_life = node.lives;
         let is_it = |to: &usize| peer.disk == ANY_DISK || self.nodes[*to].incarnation() == peer;
         let Some(to) = self.behind(from, peer.id).filter(is_it) else {
             return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
         };
-        let announcement = Announcement { term, snapshot: *whole.id(), membership }.encode();
+        let announcement =
+            Offer { announcement: Announcement { term, snapshot: sent, membership }, changes_after }.encode();
         let announcement = self.must(announcement.map_err(|error| error.to_string()));
         let transfer = Transfer {
             from,
@@ -90,12 +90,51 @@ impl World {
             receiving: None,
             snapshot,
             announcement,
-            raw,
+            body,
+            length,
             piece,
             pause,
         };
         self.transfers.insert(number, transfer);
         self.next_piece(number);
+    }
+
+    /// The file that is announced, and the bytes that follow.
+    fn open_body(
+        &mut self,
+        from: usize,
+        snapshot: SnapshotId,
+        tables: Vec<Table>,
+        stream: Option<Arc<Outgoing>>,
+    ) -> Option<(SnapshotId, Body, usize)> {
+        if let Some((stream, length)) = stream.clone().and_then(|it| it.length().map(|length| (it, length))) {
+            return Some((snapshot, Body::Stream(stream), length as usize));
+        }
+        let node = &self.nodes[from];
+        let Ok(own) = Reader::open(&node.disk, node.dir(), &snapshot) else {
+            // A purge may have come first; the leader tries again with its newest one.
+            self.trace.sometimes("a snapshot to be sent was gone");
+            self.push(from, Input::SnapshotSpoiled(snapshot));
+            return None;
+        };
+        let Some(stream) = stream else {
+            let whole = self.with_all_pairs(from, own, tables)?;
+            return Some((*whole.id(), Body::File(whole.raw()), whole.id().length as usize));
+        };
+        let length = stream.open(own, || false).map_err(|error| self.sending_failed(from, error)).ok()?;
+        Some((snapshot, Body::Stream(stream), length as usize))
+    }
+
+    fn sending_failed(&mut self, at: usize, error: SendError) {
+        match error {
+            SendError::Load(LoadError::File(error)) if stops_node(&error) => {
+                self.push(at, Input::Failed(stop_reason(&error)));
+            }
+            SendError::Load(LoadError::File(_)) => {
+                self.trace.sometimes("a snapshot for a member could not be written");
+            }
+            error => panic!("{}: its tables do not fit its snapshot: {error}", self.nodes[at].id()),
+        }
     }
 
     /// What is sent for a snapshot: the file that a member without tables would have written.
@@ -111,11 +150,7 @@ impl World {
                 self.must(checked);
                 return Some(whole);
             }
-            Err(LoadError::File(error)) if stops_node(&error) => {
-                self.push(at, Input::Failed(stop_reason(&error)));
-            }
-            Err(LoadError::File(_)) => self.trace.sometimes("a snapshot for a member could not be written"),
-            Err(error) => panic!("{}: its tables do not fit its snapshot: {error}", node.id()),
+            Err(error) => self.sending_failed(at, error.into()),
         }
         None
     }
@@ -175,18 +210,34 @@ impl World {
             return Err(());
         }
         let begin = arriving.offset() as usize;
-        let end = (begin + transfer.piece).min(transfer.raw.len());
-        let piece = &transfer.raw[begin..end];
+        let end = (begin + transfer.piece).min(transfer.length);
+        let piece = &match &transfer.body {
+            Body::File(raw) => raw.slice(begin..end),
+            Body::Stream(stream) => {
+                let read = |from: usize, to: usize| stream.read(from as u64, to - from, || false);
+                // A sender reads ahead of what arrives, and so goes back when it resumes.
+                let piece =
+                    read(begin, end).and_then(|it| read(end, (end + 100).min(transfer.length)).and(Ok(it)));
+                piece.map_err(|error| self.sending_failed(transfer.from, error))?
+            }
+        }[..];
         self.trace.bytes(piece);
         if let Some(tap) = &mut self.tap {
             tap.piece(piece.len());
         }
         arriving.chunk(piece).map_err(|refused| self.refused_snapshot(transfer.to, refused))?;
-        if end < transfer.raw.len() {
+        if end < transfer.length {
             transfer.receiving = Some((receiving, arriving));
             return Ok(false);
         }
         let arrived = arriving.finish().map_err(|refused| self.refused_snapshot(transfer.to, refused))?;
+        match &transfer.body {
+            Body::Stream(stream) if stream.after() > 0 => {
+                self.trace.sometimes("the changes since a member's tables arrived")
+            }
+            Body::Stream(_) => self.trace.sometimes("a whole map arrived as a stream"),
+            Body::File(_) => {}
+        }
         self.push(transfer.to, Input::SnapshotArrived(Box::new(arrived)));
         Ok(true)
     }
@@ -199,11 +250,14 @@ impl World {
             return Err(());
         }
         let from = self.nodes[transfer.from].id();
-        let length = transfer.raw.len() as u64;
+        let length = transfer.length as u64;
         let (number, arriving) = (node.lives, life.arrivals.accept(from, &transfer.announcement, length));
         let arriving = arriving.map_err(|refused| self.refused_snapshot(transfer.to, refused))?;
         if arriving.offset() > 0 {
             self.trace.sometimes("a snapshot transfer was resumed");
+            if arriving.is_stream() {
+                self.trace.sometimes("a stream from tables was resumed");
+            }
         }
         Ok((number, arriving))
     }

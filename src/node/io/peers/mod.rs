@@ -13,7 +13,7 @@ use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::NodeId;
 
-pub use self::output::{PeerOutput, send_snapshot};
+pub use self::output::PeerOutput;
 use super::inbox::{Inbox, Lane};
 use crate::node::membership::{Admission, Awaits, Contact, PeerEvent};
 use crate::node::replica::Input;
@@ -212,6 +212,10 @@ struct IncomingSnapshot<F: Fs> {
 impl<F: Fs> SnapshotWriter for IncomingSnapshot<F> {
     fn chunk(&mut self, bytes: Bytes) -> Result<(), String> {
         self.arriving.chunk(&bytes).map_err(|refused| report(&self.shared.inbox, refused))
+    }
+
+    fn expects_pauses(&self) -> bool {
+        self.arriving.is_stream()
     }
 
     fn finish(self: Box<Self>) -> Result<(), String> {

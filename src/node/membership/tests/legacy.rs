@@ -171,7 +171,7 @@ fn the_latest_data_directory_of_a_peer_is_remembered_by_the_next_run() {
         assert_eq!(node.logged(3).is_some(), is_reported);
         assert_eq!(
             node.stored_peers(),
-            [(NodeId(3), PeerStart { disk: disk(on), boot, memory: None })].into()
+            [(NodeId(3), PeerStart { disk: disk(on), boot, memory: None, disk_space: None })].into()
         );
     }
     let again = Plan { found: Found { last_starts: node.stored_peers(), ..Found::default() }, ..old(1) };
@@ -208,7 +208,7 @@ fn two_that_take_turns_are_logged_once_each() {
 
 #[test]
 fn a_voter_that_is_down_counts_with_the_memory_that_it_told_before_a_restart() {
-    let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300 << 20) };
+    let down = PeerStart { disk: disk(3), boot: 4, memory: Some(300 << 20), disk_space: None };
     let found = Found { last_starts: [(NodeId(3), down)].into(), ..Found::default() };
     assert_eq!(Plan { found, ..old(1) }.start().membership.smallest_memory(), Some((300 << 20, NodeId(3))));
 }

@@ -1,0 +1,191 @@
+//! What a leader sends to a member that needs a snapshot, and the [`TableReport`]s from which it knows.
+//!
+//! | leader      | member                                            | is sent                                          |
+//! |-------------|---------------------------------------------------|--------------------------------------------------|
+//! | in memory   | any                                               | the snapshot file                                |
+//! | with tables | with tables that reach the leader's horizon       | a [stream](Outgoing) of the changes since then   |
+//! | with tables | with older tables, or too little memory for the map | a stream of the whole map                      |
+//! | with tables | with memory for the map, or of an earlier release | a temporary snapshot file with all pairs         |
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use raftmap_storage::table::{Changes, Table};
+use raftmap_storage::types::{NodeId, SnapshotId};
+
+use super::{Host, Job, Replica};
+use crate::node::snapshot::stream::Outgoing;
+use crate::raft::Incarnation;
+use crate::raft::membership::configuration::Configuration;
+use crate::wire::handshake::Note;
+use crate::wire::table_report::TableReport;
+
+/// Ticks for which an interrupted stream is kept without any progress. It holds the space of replaced tables.
+const RESUMABLE_TICKS: u32 = 6_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Transfers {
+    /// What this node has last told the others.
+    told: TableReport,
+    /// What each connected member has last told this node.
+    reports: BTreeMap<NodeId, TableReport>,
+    /// The streams that are being sent, or were interrupted.
+    streams: BTreeMap<NodeId, Stream>,
+}
+
+#[derive(Debug)]
+struct Stream {
+    /// The run of the member that it is for: a restart loses what has arrived.
+    peer: (Incarnation, u64),
+    /// The member's base when the stream began.
+    base: u64,
+    snapshot: SnapshotId,
+    configuration: Arc<Configuration>,
+    outgoing: Arc<Outgoing>,
+    is_being_sent: bool,
+    /// How far its attempts have come, and the ticks since one has come further.
+    progress: (u64, u32),
+}
+
+impl Transfers {
+    pub(super) fn report_of(&self, peer: NodeId) -> TableReport {
+        self.reports.get(&peer).copied().unwrap_or_default()
+    }
+
+    pub(super) fn is_any_short_of_room(&self) -> bool {
+        self.reports.values().any(|report| report.is_short_of_room)
+    }
+
+    pub(super) fn tick(&mut self) {
+        self.streams.retain(|_, stream| {
+            stream.progress.1 = stream.progress.1.saturating_add(1);
+            stream.is_being_sent || stream.progress.1 < RESUMABLE_TICKS
+        });
+    }
+
+    /// The file of this snapshot cannot be read.
+    pub(super) fn drop_streams_of(&mut self, snapshot: SnapshotId) {
+        self.streams.retain(|_, stream| stream.snapshot != snapshot);
+    }
+
+    /// This node no longer leads.
+    pub(super) fn drop_streams(&mut self) {
+        self.streams.clear();
+    }
+}
+
+impl Replica {
+    fn table_report(&self) -> TableReport {
+        let map_bytes = self.tables.sizes.map_bytes;
+        let may_move = self.config.max_raft_state.is_some() && map_bytes < u64::MAX;
+        let is_allowed = self.raft.settled_configuration().cluster_version.has_tables();
+        TableReport {
+            base: self.tables.base().filter(|_| self.map.has_tables()).map_or(0, |index| index.0),
+            map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
+            disk_space: self.disk_space().filter(|_| is_allowed && self.may_have_tables()),
+            is_short_of_room: self.map.has_tables() && self.is_short_of_room(),
+        }
+    }
+
+    /// Tells the connected members if this node's report has changed.
+    pub(super) fn report_tables(&mut self, host: &mut impl Host) {
+        let report = self.table_report();
+        if std::mem::replace(&mut self.transfers.told, report) != report {
+            self.membership.peers_with_tables().for_each(|peer| host.note(peer, Note::Tables(report)));
+        }
+    }
+
+    /// A connection to `peer` has begun or ended. A new one may be to another data directory.
+    pub(super) fn reset_reports(&mut self, peer: NodeId, host: &mut impl Host) {
+        self.transfers.reports.remove(&peer);
+        let report = self.table_report();
+        // A member with a memory limit may have reported a disk in an earlier run.
+        if (report != TableReport::default() || self.membership.memory().is_some())
+            && self.membership.peers_with_tables().any(|connected| connected == peer)
+        {
+            host.note(peer, Note::Tables(report));
+        }
+        self.report_tables(host);
+    }
+
+    pub(super) fn on_table_report(&mut self, peer: NodeId, report: TableReport) {
+        if self.membership.peers_with_tables().any(|connected| connected == peer) {
+            self.transfers.reports.insert(peer, report);
+        }
+    }
+
+    /// Sends the stream that was interrupted, if `peer` can still have its beginning. Returns whether there is one.
+    pub(super) fn resume_stream(&mut self, peer: Incarnation, host: &mut impl Host) -> bool {
+        let run = (peer, self.membership.boot_of(peer.id));
+        let base = self.transfers.reports.get(&peer.id).map(|report| report.base);
+        let Transfers { streams, .. } = &mut self.transfers;
+        let is_for_peer = |stream: &Stream| stream.peer == run && base.is_none_or(|base| base == stream.base);
+        let Some(mut stream) = streams.remove(&peer.id).filter(is_for_peer) else { return false };
+        stream.is_being_sent = true;
+        host.start(Job::SendSnapshot {
+            peer,
+            term: self.soft.term,
+            snapshot: stream.snapshot,
+            tables: Vec::new(),
+            stream: Some(stream.outgoing.clone()),
+            configuration: stream.configuration.clone(),
+        });
+        streams.insert(peer.id, stream);
+        true
+    }
+
+    /// Sends `snapshot`, which is the latest.
+    pub(super) fn begin_transfer(
+        &mut self,
+        peer: Incarnation,
+        snapshot: SnapshotId,
+        configuration: Arc<Configuration>,
+        host: &mut impl Host,
+    ) {
+        let is_needed = |table: &&Table| table.name().through <= snapshot.position.index.0;
+        let tables: Vec<_> = self.map.tables().iter().filter(is_needed).cloned().collect();
+        let TableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);
+        let is_streamed = configuration.cluster_version.has_tables()
+            && self.tables.latest_without_pairs().zip(map_bytes).is_some_and(|(live, most)| live >= most);
+        // A member may have a later snapshot than the leader knows of. It then ignores this one, which must still be valid.
+        let after = base.min(snapshot.position.index.0.saturating_sub(1));
+        let Some(changes) = Changes::since(&tables, after).filter(|_| is_streamed) else {
+            let term = self.soft.term;
+            return host.start(Job::SendSnapshot {
+                peer,
+                term,
+                snapshot,
+                tables,
+                stream: None,
+                configuration,
+            });
+        };
+        let stream = Stream {
+            peer: (peer, self.membership.boot_of(peer.id)),
+            base,
+            snapshot,
+            configuration,
+            outgoing: Outgoing::new(changes).into(),
+            is_being_sent: false,
+            progress: (0, 0),
+        };
+        self.transfers.streams.insert(peer.id, stream);
+        self.resume_stream(peer, host);
+    }
+
+    pub(super) fn snapshot_sent(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
+        let stream = self.transfers.streams.remove(&peer.id);
+        match (result, stream) {
+            (Ok(_), Some(stream)) if stream.outgoing.after() > 0 => self.counts.changes_sent += 1,
+            (Ok(_), _) => self.counts.whole_maps_sent += 1,
+            // One that was not even opened has nothing to resume.
+            (Err(()), Some(stream)) if stream.outgoing.length().is_some() => {
+                let furthest = stream.outgoing.furthest();
+                let progress = if furthest > stream.progress.0 { (furthest, 0) } else { stream.progress };
+                self.transfers.streams.insert(peer.id, Stream { is_being_sent: false, progress, ..stream });
+            }
+            (Err(()), _) => {}
+        }
+        self.raft.snapshot_sent(peer, result);
+    }
+}

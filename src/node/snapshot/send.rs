@@ -1,0 +1,167 @@
+//! Sends a snapshot to a member, as one file or as a [stream](super::stream), and reports the result to the inbox.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use bytes::Bytes;
+use raftmap_net::{Peers, SnapshotBody, SnapshotReport};
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::{Reader, SnapshotError, verify};
+use raftmap_storage::table::Table;
+
+use super::jobs::LoadError;
+use super::stream::{Outgoing, SendError};
+use super::tables::whole;
+use crate::node::io::inbox::Lane;
+use crate::node::replica::Input;
+use crate::node::shared::Shared;
+use crate::node::stop::chain;
+use crate::node::tables::jobs::{Runner, stop_reason, stops_node};
+use crate::node::tables::threads::TableThreads;
+use crate::raft::Incarnation;
+use crate::raft::membership::configuration::ANY_DISK;
+use crate::wire::peer::{Announcement, Offer};
+
+/// One attempt to send a snapshot.
+pub(in crate::node) struct Sending<F: Fs> {
+    pub(in crate::node) fs: F,
+    pub(in crate::node) dir: PathBuf,
+    pub(in crate::node) shared: Arc<Shared>,
+    pub(in crate::node) threads: TableThreads,
+    pub(in crate::node) peer: Incarnation,
+    /// Of this node's own snapshot file.
+    pub(in crate::node) announcement: Announcement,
+}
+
+/// What is read as it is sent.
+enum Body<F: Fs> {
+    File(Arc<Sending<F>>, Reader),
+    Stream(Arc<Sending<F>>, Arc<Outgoing>, u64),
+}
+
+impl<F: Fs> SnapshotBody for Body<F> {
+    fn length(&self) -> u64 {
+        match self {
+            Self::File(_, reader) => reader.id().length,
+            Self::Stream(_, _, length) => *length,
+        }
+    }
+
+    fn read(&self, offset: u64, length: usize) -> Result<Bytes, String> {
+        match self {
+            Self::File(sending, reader) => {
+                reader.read_checked(offset, length).map_err(|error| sending.spoiled(&error))
+            }
+            Self::Stream(sending, stream, _) => stream
+                .read(offset, length, || sending.threads.is_cancelled())
+                .map_err(|error| sending.failed(&error)),
+        }
+    }
+}
+
+impl<F: Fs> Sending<F> {
+    /// Starts the transfer. Reads from disk, so call it where blocking is allowed.
+    pub(in crate::node) fn start(self, peers: &Peers, tables: Vec<Table>, stream: Option<Arc<Outgoing>>) {
+        let this = Arc::new(self);
+        let report = Box::new({
+            let this = this.clone();
+            let is_file = stream.is_none();
+            move |report: SnapshotReport| match report {
+                SnapshotReport::Progress { .. } => {}
+                // Only the receiver has checked the digest, so our file may be the corrupt one.
+                SnapshotReport::Ended(Err(refused @ raftmap_net::SnapshotError::Refused(_))) if is_file => {
+                    let this = this.clone();
+                    tokio::task::spawn_blocking(move || {
+                        let verified = verify(&this.fs, &this.dir, &this.announcement.snapshot);
+                        this.ended(verified.map_err(|error| this.spoiled(&error)).and(Err(chain(&refused))));
+                    });
+                }
+                SnapshotReport::Ended(result) => this.ended(result.map_err(|error| chain(&error))),
+            }
+        });
+        let begun = this.body(tables, stream).and_then(|(offer, body)| {
+            let offer = offer.encode().map_err(|error| chain(&error))?;
+            peers
+                .send_snapshot_from(this.peer.id.0, offer, Arc::new(body), report)
+                .map_err(|error| chain(&error))
+        });
+        if begun.is_err() {
+            this.ended(begun);
+        }
+    }
+
+    fn body(
+        self: &Arc<Self>,
+        tables: Vec<Table>,
+        stream: Option<Arc<Outgoing>>,
+    ) -> Result<(Offer, Body<F>), String> {
+        let Self { fs, dir, shared, threads, peer, announcement } = &**self;
+        // Another incarnation of this node id is not a member yet. With a log it would be mistaken for a former member.
+        if peer.disk != ANY_DISK
+            && shared.connected(peer.id).map(|connected| connected.disk) != Some(peer.disk)
+        {
+            return Err("the peer is not connected with the expected disk id".into());
+        }
+        let own =
+            || Reader::open_verified(fs, dir, &announcement.snapshot).map_err(|error| self.spoiled(&error));
+        let Some(stream) = stream else {
+            let whole = whole((fs, dir), own()?, tables, || threads.is_cancelled());
+            let whole = whole.map_err(SendError::from).and_then(|whole| whole.ok_or(SendError::Cancelled));
+            let whole = whole.map_err(|error| self.failed(&error))?;
+            let announcement = Announcement { snapshot: *whole.id(), ..announcement.clone() };
+            return Ok((Offer { announcement, changes_after: None }, Body::File(self.clone(), whole)));
+        };
+        let length = match stream.length() {
+            Some(length) => length,
+            None => stream.open(own()?, || threads.is_cancelled()).map_err(|error| self.failed(&error))?,
+        };
+        let offer = Offer { announcement: announcement.clone(), changes_after: Some(stream.after()) };
+        Ok((offer, Body::Stream(self.clone(), stream, length)))
+    }
+
+    fn ended(&self, result: Result<(), String>) {
+        if let Err(error) = &result {
+            tracing::info!(peer = %self.peer.id, error, "a snapshot was not delivered; trying again later");
+        }
+        let result = result.map(|()| self.announcement.snapshot).map_err(|_| ());
+        let _stopping = self.shared.inbox.push(Lane::Own, Input::SnapshotSent { peer: self.peer, result });
+    }
+
+    /// The tables or the snapshot file beside them could not be read. Returns the error's text.
+    fn failed(&self, error: &SendError) -> String {
+        match error {
+            SendError::Load(LoadError::File(error)) if is_of_snapshot_file(error) => {
+                return self.spoiled(error);
+            }
+            SendError::Load(LoadError::File(error)) if stops_node(error) => {
+                self.shared.stop_for(stop_reason(error))
+            }
+            SendError::Load(_) | SendError::Cancelled | SendError::Miscounted => {}
+        }
+        chain(error)
+    }
+
+    /// Reports a damaged or missing local snapshot to the replica, because every retry would fail alike. Returns the error's text.
+    fn spoiled(&self, error: &SnapshotError) -> String {
+        let is_damaged = matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. });
+        if is_damaged {
+            tracing::error!(
+                error = chain(error),
+                "the snapshot of this node is damaged; it writes another one"
+            );
+        }
+        if is_damaged || matches!(error, SnapshotError::Missing { .. }) {
+            let _stopping =
+                self.shared.inbox.push(Lane::Own, Input::SnapshotSpoiled(self.announcement.snapshot));
+        }
+        chain(error)
+    }
+}
+
+/// Whether the error is damage of a snapshot file, which can be written again, and not of a table.
+fn is_of_snapshot_file(error: &SnapshotError) -> bool {
+    let (SnapshotError::Damaged { path, .. } | SnapshotError::Unreadable { path, .. }) = error else {
+        return false;
+    };
+    path.file_name().and_then(|name| raftmap_storage::snapshot::parse_file_name(name.to_str()?)).is_some()
+}

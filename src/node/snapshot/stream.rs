@@ -1,0 +1,353 @@
+//! The transfer of a snapshot whose pairs are in tables, from tables to a table. It needs no temporary copy on either side.
+//!
+//! ```text
+//! stream := snapshot file, record*, CRC-32 of the records (4)
+//! record := version (8), key length (4), value length (4), key, value        a value length of 2^32 - 1 marks a tombstone
+//! ```
+//!
+//! Integers are little-endian, and keys rise. The snapshot file is the sender's own, with the sessions and the TTLs. The records
+//! are the [`Changes`] since the index that the [announcement](crate::wire::peer::Offer) names: all pairs if that is 0.
+
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::path::Path;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
+
+use bytes::{BufMut, Bytes};
+use raftmap_storage::fs::Fs;
+use raftmap_storage::snapshot::{Reader, Receiver, SnapshotError};
+use raftmap_storage::table::{Changes, Part, Record, Records, TableDir, TableName, Writer};
+
+use super::jobs::{LoadError, as_named};
+use super::receive::Refused;
+use super::tables::{map_on, needs_tables};
+use crate::kv::{Limits, Restore, StateMachine};
+use crate::node::shared::lock;
+
+const HEADER_BYTES: usize = 16;
+const CRC_BYTES: u64 = 4;
+const TOMBSTONE: u32 = u32::MAX;
+/// The longest key and the longest value that any limits allow.
+const KEY_BYTES_MAX: usize = 64 << 10;
+const VALUE_BYTES_MAX: usize = 1 << 20;
+/// The reads of a stream that can be repeated without beginning again. Fewer are ever on their way to the receiver's disk.
+const CHECKPOINTS_MAX: usize = 32;
+
+/// The sender's side. It holds its tables and its snapshot file, so that a later attempt can resume after both were replaced.
+#[derive(Debug)]
+pub struct Outgoing {
+    changes: Changes,
+    /// The snapshot file, and the length of the stream.
+    opened: OnceLock<(Reader, u64)>,
+    encoder: Mutex<Option<Encoder>>,
+    furthest: AtomicU64,
+}
+
+/// Encodes the records in order.
+#[derive(Debug)]
+struct Encoder {
+    records: Records,
+    /// The state after the last record in `buffer`.
+    end: Checkpoint,
+    /// Encoded records, up to `end`.
+    buffer: Vec<u8>,
+    /// Oldest first.
+    checkpoints: VecDeque<Checkpoint>,
+}
+
+/// A boundary between two records.
+#[derive(Clone, Debug, Default)]
+struct Checkpoint {
+    /// Counted from the first record.
+    offset: u64,
+    /// The key before it; empty at the start.
+    key: Vec<u8>,
+    /// Of the bytes before it.
+    crc: u32,
+}
+
+/// Why a stream cannot be sent.
+#[derive(Debug, thiserror::Error)]
+pub enum SendError {
+    /// The snapshot file or a table cannot be read.
+    #[error(transparent)]
+    Load(#[from] LoadError),
+    /// The node stops.
+    #[error("the node stops")]
+    Cancelled,
+    /// A defect: the tables do not have what their snapshot has counted.
+    #[error("the tables have other pairs than their snapshot has counted")]
+    Miscounted,
+}
+
+impl Outgoing {
+    /// Reads nothing.
+    pub fn new(changes: Changes) -> Self {
+        Self { changes, opened: OnceLock::new(), encoder: Mutex::new(None), furthest: AtomicU64::new(0) }
+    }
+
+    /// The index after which the changes begin; 0 for the whole map.
+    pub fn after(&self) -> u64 {
+        self.changes.name().after
+    }
+
+    /// The end of the furthest read so far.
+    pub fn furthest(&self) -> u64 {
+        self.furthest.load(Ordering::Relaxed)
+    }
+
+    /// The length of the stream, once it is open.
+    pub fn length(&self) -> Option<u64> {
+        self.opened.get().map(|(_, length)| *length)
+    }
+
+    /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
+    ///
+    /// # Errors
+    /// See [`SendError`].
+    pub fn open(&self, snapshot: Reader, is_cancelled: impl Fn() -> bool) -> Result<u64, SendError> {
+        let mut bytes = 0;
+        if self.after() == 0 {
+            let map = map_on(&snapshot, self.changes.tables().to_vec())?;
+            bytes = map.data_bytes() + map.len() as u64 * HEADER_BYTES as u64;
+        } else {
+            let count = |record: Record<'_>| {
+                bytes += (HEADER_BYTES + record.key.len() + record.value.len()) as u64;
+                Ok(())
+            };
+            if !self.changes.for_each(is_cancelled, count).map_err(unreadable)? {
+                return Err(SendError::Cancelled);
+            }
+        }
+        let length = snapshot.id().length + bytes + CRC_BYTES;
+        Ok(self.opened.get_or_init(|| (snapshot, length)).1)
+    }
+
+    /// Reads a range of the open stream. Blocks on the disk, for long where few records have changed.
+    ///
+    /// # Errors
+    /// See [`SendError`].
+    pub fn read(
+        &self,
+        offset: u64,
+        length: usize,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<Bytes, SendError> {
+        let (snapshot, total) = self.opened.get().ok_or(SendError::Cancelled)?;
+        let (file_end, end) = (snapshot.id().length, offset + length as u64);
+        let mut out = Vec::with_capacity(length);
+        if offset < file_end {
+            let bytes = snapshot.read_checked(offset, (end.min(file_end) - offset) as usize);
+            out.extend_from_slice(&bytes.map_err(LoadError::File)?);
+        }
+        if end > file_end {
+            let (wanted, mut kept) = (offset.saturating_sub(file_end)..end - file_end, lock(&self.encoder));
+            // After an error, no encoder is kept.
+            let mut encoder = Encoder::at(kept.take(), &self.changes, wanted.start)?;
+            encoder.read(wanted, total - file_end - CRC_BYTES, &mut out, is_cancelled)?;
+            *kept = Some(encoder);
+        }
+        self.furthest.fetch_max(end, Ordering::Relaxed);
+        Ok(out.into())
+    }
+}
+
+fn unreadable(error: impl Into<SnapshotError>) -> SendError {
+    LoadError::File(error.into()).into()
+}
+
+impl Encoder {
+    /// An encoder that has not passed `offset`: `kept` itself, or one from its last checkpoint before that.
+    fn at(kept: Option<Self>, changes: &Changes, offset: u64) -> Result<Self, SendError> {
+        let mut checkpoints = match kept {
+            Some(kept) if kept.start() <= offset => return Ok(kept),
+            kept => kept.map(|kept| kept.checkpoints).unwrap_or_default(),
+        };
+        checkpoints.retain(|checkpoint| checkpoint.offset <= offset);
+        let end = checkpoints.back().cloned().unwrap_or_default();
+        let records = changes.records_after(&end.key).map_err(unreadable)?;
+        Ok(Self { records, end, buffer: Vec::new(), checkpoints })
+    }
+
+    /// The offset of the buffer.
+    fn start(&self) -> u64 {
+        self.end.offset - self.buffer.len() as u64
+    }
+
+    /// Appends `wanted` of the `total` bytes of records, and of the CRC after them.
+    fn read(
+        &mut self,
+        wanted: std::ops::Range<u64>,
+        total: u64,
+        out: &mut Vec<u8>,
+        is_cancelled: impl Fn() -> bool,
+    ) -> Result<(), SendError> {
+        while self.end.offset < wanted.end.min(total) {
+            if self.end.offset <= wanted.start {
+                self.buffer.clear();
+            }
+            self.encode(wanted.end.min(total).min(self.end.offset + VALUE_BYTES_MAX as u64), &is_cancelled)?;
+        }
+        if self.end.offset > total {
+            return Err(SendError::Miscounted);
+        }
+        let [from, to] = [wanted.start, wanted.end].map(|at| (at.min(total) - self.start()) as usize);
+        out.extend_from_slice(&self.buffer[from..to]);
+        self.buffer.drain(..to);
+        let [from, to] =
+            [wanted.start, wanted.end].map(|at| at.saturating_sub(total).min(CRC_BYTES) as usize);
+        out.extend_from_slice(&self.end.crc.to_le_bytes()[from..to]);
+        Ok(())
+    }
+
+    /// Encodes records until they reach `offset`, and notes a checkpoint there.
+    fn encode(&mut self, offset: u64, is_cancelled: impl Fn() -> bool) -> Result<(), SendError> {
+        let Self { records, end, buffer, checkpoints } = self;
+        let before = buffer.len();
+        while end.offset + ((buffer.len() - before) as u64) < offset {
+            let put = |Record { part, key, value, version }: Record<'_>| {
+                buffer.put_u64_le(version);
+                buffer.put_u32_le(key.len() as u32);
+                buffer.put_u32_le(if part == Part::Pairs { value.len() as u32 } else { TOMBSTONE });
+                buffer.put_slice(key);
+                buffer.put_slice(value);
+                key.clone_into(&mut end.key);
+                Ok(())
+            };
+            if is_cancelled() {
+                return Err(SendError::Cancelled);
+            }
+            if !records.step(put).map_err(unreadable)? {
+                return Err(SendError::Miscounted);
+            }
+        }
+        end.crc = crc_after(end.crc, &buffer[before..]);
+        end.offset += (buffer.len() - before) as u64;
+        checkpoints.drain(..checkpoints.len().saturating_sub(CHECKPOINTS_MAX));
+        checkpoints.push_back(end.clone());
+        Ok(())
+    }
+}
+
+fn crc_after(crc: u32, bytes: &[u8]) -> u32 {
+    let mut hasher = crc32fast::Hasher::new_with_initial(crc);
+    hasher.update(bytes);
+    hasher.finalize()
+}
+
+/// The receiver's side. Dropped unfinished, it leaves nothing behind.
+pub(super) struct Incoming<F: Fs> {
+    snapshot: Receiver<F>,
+    table: Writer<F>,
+    name: TableName,
+    length: u64,
+    /// The bytes received.
+    offset: u64,
+    /// The start of a record that is incomplete; in the end, the CRC.
+    pending: Vec<u8>,
+    crc: u32,
+    last_key: Vec<u8>,
+    /// The number of pairs, and the bytes of their keys and values.
+    pairs: (u64, u64),
+    /// The longest key, and the longest value.
+    longest: (usize, usize),
+}
+
+impl<F: Fs> Incoming<F> {
+    /// Begins a stream of `length` bytes with the changes after `after`.
+    pub(super) fn new(
+        snapshot: Receiver<F>,
+        dir: &TableDir<F>,
+        after: u64,
+        length: u64,
+    ) -> Result<Self, Refused> {
+        let name = TableName { after, through: snapshot.id().position.index.0 };
+        check(after < name.through && length >= snapshot.id().length + CRC_BYTES, "its announcement")?;
+        let table = dir.receive(name, dir.covered()?)?;
+        let (pending, last_key, pairs, longest) = Default::default();
+        Ok(Self { snapshot, table, name, length, offset: 0, pending, crc: 0, last_key, pairs, longest })
+    }
+
+    pub(super) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Takes the next bytes.
+    pub(super) fn feed(&mut self, bytes: &[u8]) -> Result<(), Refused> {
+        check(bytes.len() as u64 <= self.length - self.offset, "its length")?;
+        let up_to = |end: u64| end.saturating_sub(self.offset).min(bytes.len() as u64) as usize;
+        let (file_end, records_end) = (up_to(self.snapshot.id().length), up_to(self.length - CRC_BYTES));
+        self.offset += bytes.len() as u64;
+        self.snapshot.write(&bytes[..file_end])?;
+        self.crc = crc_after(self.crc, &bytes[file_end..records_end]);
+        let mut pending = std::mem::take(&mut self.pending);
+        pending.extend_from_slice(&bytes[file_end..]);
+        let mut rest = &pending[..];
+        while let Some(record) = take_record(&mut rest)? {
+            self.add(record)?;
+        }
+        pending.drain(..pending.len() - rest.len());
+        self.pending = pending;
+        Ok(())
+    }
+
+    fn add(&mut self, record: Record<'_>) -> Result<(), Refused> {
+        let Record { part, key, value, version } = record;
+        check(*key > *self.last_key, "the order of its keys")?;
+        check(self.name.after < version && version <= self.name.through, "the version of a record")?;
+        check(part == Part::Pairs || self.name.after > 0, "a tombstone in a whole map")?;
+        key.clone_into(&mut self.last_key);
+        if part == Part::Pairs {
+            self.pairs = (self.pairs.0 + 1, self.pairs.1 + (key.len() + value.len()) as u64);
+        }
+        self.longest = (self.longest.0.max(key.len()), self.longest.1.max(value.len()));
+        Ok(self.table.add(record)?)
+    }
+
+    /// Publishes the snapshot file, and the table if `admit` accepts that file. A map of changes has that table alone, and must be
+    /// [stacked](StateMachine::stack_on) on the receiver's.
+    pub(super) fn finish<T>(
+        self,
+        (fs, dir): (&F, &Path),
+        admit: impl FnOnce(&Reader) -> Result<T, Refused>,
+    ) -> Result<(T, StateMachine), Refused> {
+        check(self.offset == self.length && self.pending == self.crc.to_le_bytes(), "its checksum")?;
+        let id = *self.snapshot.id();
+        self.snapshot.publish()?;
+        let reader = Reader::open_verified(fs, dir, &id)?;
+        let admitted = admit(&reader)?;
+        check(needs_tables(&reader)?, "its snapshot file")?;
+        let mut restore = Restore::for_tables();
+        reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
+        let (position, Limits { key_bytes, value_bytes, .. }, pairs) =
+            restore.summary().map_err(LoadError::from)?;
+        check(position == id.position, "its position")?;
+        check(self.longest.0 <= key_bytes as usize && self.longest.1 <= value_bytes as usize, "its limits")?;
+        check(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
+        let map = restore.finish_on(vec![self.table.publish()?]).map_err(LoadError::from)?;
+        Ok((admitted, as_named(map, &reader)?))
+    }
+}
+
+/// The first record of `bytes`, which advance past it. `None`: it is incomplete.
+fn take_record<'a>(bytes: &mut &'a [u8]) -> Result<Option<Record<'a>>, Refused> {
+    let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else { return Ok(None) };
+    let header = u128::from_le_bytes(*header);
+    let (version, key_length, value_length) = (header as u64, (header >> 64) as u32, (header >> 96) as u32);
+    let (part, value_length) =
+        if value_length == TOMBSTONE { (Part::Tombstones, 0) } else { (Part::Pairs, value_length as usize) };
+    check(key_length as usize <= KEY_BYTES_MAX && value_length <= VALUE_BYTES_MAX, "the length of a record")?;
+    let Some((both, rest)) = rest.split_at_checked(key_length as usize + value_length) else {
+        return Ok(None);
+    };
+    let (key, value) = both.split_at(key_length as usize);
+    *bytes = rest;
+    Ok(Some(Record { part, key, value, version }))
+}
+
+fn check(holds: bool, what: &str) -> Result<(), Refused> {
+    if holds { Ok(()) } else { Err(format!("the stream of the snapshot is invalid: {what}").into()) }
+}

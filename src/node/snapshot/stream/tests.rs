@@ -1,0 +1,169 @@
+//! Streams between two model disks, through [`Arrivals`].
+
+use std::sync::Arc;
+
+use raftmap_storage::model::ModelFs;
+use raftmap_storage::table::BlockCache;
+use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Term};
+
+use super::*;
+use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
+use crate::node::host::{Arrived, Input};
+use crate::node::snapshot::jobs::{Target, write_own};
+use crate::node::snapshot::receive::Arrivals;
+use crate::node::tables::jobs::TableEvent;
+use crate::raft::Version;
+use crate::raft::membership::configuration::{Configuration, Member as Seat};
+use crate::wire::peer::{Announcement, Offer};
+
+const CLUSTER: ClusterId = ClusterId([1; 16]);
+const OWNER: Owner = Owner([1; 16]);
+
+fn configuration() -> Configuration {
+    let mut configuration =
+        Configuration { cluster_version: Version::V4, ..Configuration::first(&[NodeId(1)].into()) };
+    for Seat { disk, address, .. } in configuration.members.values_mut() {
+        (*disk, *address) = (DiskId([4; 16]), Some("a:1".parse().unwrap()));
+    }
+    configuration
+}
+
+struct Member {
+    fs: ModelFs,
+    dir: Arc<TableDir<ModelFs>>,
+    arrivals: Arrivals<ModelFs>,
+    map: StateMachine,
+}
+
+impl Member {
+    fn new(id: u8) -> Self {
+        let (fs, path) = (ModelFs::new(id.into()), Path::new("/d"));
+        fs.create_dir_all(path).unwrap();
+        let dir = Arc::new(
+            TableDir::new(fs.clone(), path, DiskId([id; 16]), BlockCache::new(0)).with_block_bytes(64),
+        );
+        let arrivals = Arrivals::new(fs.clone(), path.into(), CLUSTER).with_tables(dir.clone(), 0);
+        let mut member = Self { fs, dir, arrivals, map: StateMachine::new(Limits::default()) };
+        member.apply(Request::Open { owner: OWNER });
+        member
+    }
+
+    fn apply(&mut self, request: Request) {
+        let (mut map, position) = (self.map.blocking(), Position::new(self.map.applied_index().0 + 1, 1));
+        map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
+        self.map = map;
+    }
+
+    /// Stores a value of this length, or deletes the key.
+    fn write(&mut self, key: &str, length: Option<usize>) {
+        let (key, sequence) = (key.to_owned().into(), self.map.applied_index().0);
+        let command = match length {
+            Some(length) => Command::Put { key, value: vec![sequence as u8; length].into() },
+            None => Command::Delete { key },
+        };
+        let id = RequestId { session: SessionId(1), sequence, acked_below: sequence };
+        self.apply(Request::Write { owner: OWNER, write: Write { id, command } });
+    }
+
+    fn snapshot(&mut self) -> SnapshotId {
+        self.map.freeze();
+        let (target, mut id) =
+            (Target { fs: &self.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, None);
+        write_own(target, &self.dir, (self.map.image(), &configuration()), drop, |input| match input {
+            Input::Tables(TableEvent::Flushed(table)) => drop(self.map.replace_frozen(&table)),
+            Input::SnapshotWritten(written) => id = written.ok(),
+            other => panic!("{other:?}"),
+        });
+        id.unwrap()
+    }
+
+    /// Takes a snapshot, and returns the offer and the stream of the changes after `base`.
+    fn offer(&mut self, base: u64) -> (Bytes, Outgoing) {
+        let snapshot = self.snapshot();
+        let stream = Outgoing::new(Changes::since(self.map.tables(), base).unwrap());
+        stream.open(Reader::open(&self.fs, Path::new("/d"), &snapshot).unwrap(), || false).unwrap();
+        let announcement = Announcement { term: Term(1), snapshot, membership: configuration().membership() };
+        (Offer { announcement, changes_after: Some(stream.after()) }.encode().unwrap(), stream)
+    }
+
+    fn receive(&self, offer: &[u8], bytes: &[u8]) -> Result<Arrived, Refused> {
+        let mut arriving = self.arrivals.accept(NodeId(1), offer, bytes.len() as u64)?;
+        arriving.chunk(bytes)?;
+        arriving.finish()
+    }
+}
+
+fn all_of(stream: &Outgoing) -> Bytes {
+    stream.read(0, stream.length().unwrap() as usize, || false).unwrap()
+}
+
+/// A leader and a member with the same three pairs in tables. The leader has then replaced one and deleted another.
+fn member_that_was_away() -> (Member, Member, u64) {
+    let [mut leader, member] = [1, 2].map(|id| {
+        let mut member = Member::new(id);
+        ["a", "b", "c"].into_iter().for_each(|key| member.write(key, Some(2)));
+        member.snapshot();
+        member
+    });
+    leader.write("c", Some(3));
+    leader.write("a", None);
+    let base = member.map.applied_index().0;
+    (leader, member, base)
+}
+
+#[test]
+fn a_stream_of_changes_has_these_bytes_and_completes_the_members_tables() {
+    let (mut leader, member, base) = member_that_was_away();
+    let (offer, stream) = leader.offer(base);
+    let bytes = all_of(&stream);
+    let Arrived { mut map, snapshot, .. } = member.receive(&offer, &bytes).unwrap();
+    let records =
+        b"\x06\0\0\0\0\0\0\0\x01\0\0\0\xff\xff\xff\xffa\x05\0\0\0\0\0\0\0\x01\0\0\0\x03\0\0\0c\x04\x04\x04";
+    assert_eq!(
+        bytes[snapshot.length as usize..],
+        [&records[..], &crc32fast::hash(records).to_le_bytes()].concat()
+    );
+    assert!(map.can_stack_on(&member.map) && !map.can_stack_on(&Member::new(3).map));
+    map.stack_on(&member.map);
+    assert_eq!(map.digest().unwrap(), leader.map.digest().unwrap());
+}
+
+#[test]
+fn a_stream_with_any_byte_changed_or_missing_publishes_no_table() {
+    let (mut leader, member, base) = member_that_was_away();
+    let (offer, stream) = leader.offer(base);
+    let (bytes, tables) = (all_of(&stream), member.dir.list().unwrap());
+    for at in 0..bytes.len() {
+        let mut changed = bytes.to_vec();
+        changed[at] ^= 1;
+        assert!(member.receive(&offer, &changed).is_err(), "byte {at}");
+        assert!(member.receive(&offer, &bytes[..at]).is_err(), "{at} bytes");
+    }
+    assert_eq!(member.dir.list().unwrap(), tables);
+}
+
+#[test]
+fn changes_are_refused_by_a_member_that_lacks_the_tables_before_them() {
+    let (mut leader, _, base) = member_that_was_away();
+    let (offer, stream) = leader.offer(base);
+    let refused = Member::new(3).receive(&offer, &all_of(&stream)).unwrap_err();
+    assert!(refused.why.contains("begin above this node's tables"), "{refused:?}");
+}
+
+#[test]
+fn an_interrupted_stream_resumes_at_any_byte_after_its_sender_has_read_further() {
+    let (mut leader, member) = (Member::new(1), Member::new(2));
+    (0..40).for_each(|number| leader.write(&format!("key {}", number * 7 % 30), Some(number)));
+    leader.snapshot();
+    leader.write("key 7", None);
+    let (offer, stream) = leader.offer(0);
+    let length = stream.length().unwrap();
+    for offset in 0..length {
+        let mut arriving = member.arrivals.accept(NodeId(1), &offer, length).unwrap();
+        assert_eq!(arriving.offset(), offset);
+        arriving.chunk(&stream.read(offset, 1, || false).unwrap()).unwrap();
+        stream.read(offset + 1, (length - offset - 1).min(offset % 97) as usize, || false).unwrap();
+    }
+    let arrived = member.arrivals.accept(NodeId(1), &offer, length).unwrap().finish().unwrap();
+    assert_eq!(arrived.map.digest().unwrap(), leader.map.digest().unwrap());
+}
