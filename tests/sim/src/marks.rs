@@ -93,6 +93,7 @@ pub const USUAL: &[&str] = &[
 pub const RARE: &[&str] = &[
     "a TTL was refused for its memory",
     "a batch of entries failed to read a table",
+    "a batch of entries met damage",
     "a batch of entries went to a job",
     "a candidate found that another leads",
     "a clerk found the successor of a silent leader",
@@ -210,6 +211,7 @@ pub const RARE: &[&str] = &[
     "a spare that found no space was tried again",
     "a stale directory caught up",
     "a stale directory took part unchecked, which excuses its cluster",
+    "a stream from tables was resumed",
     "a table was unlinked",
     "a transaction came after its turn",
     "a transaction ended a span below cluster version 4",
@@ -222,6 +224,7 @@ pub const RARE: &[&str] = &[
     "a void was sent for a doubtful write",
     "a vote was refused for an older log",
     "a voter that keeps no leadership began a transfer",
+    "a whole map arrived as a stream",
     "a whole term was skipped on the way back",
     "a wish about members was granted",
     "a wish about members was refused",
@@ -240,6 +243,7 @@ pub const RARE: &[&str] = &[
     "a write was refused for a file that would not fit",
     "a write was refused for a full disk",
     "a write was refused for a snapshot that had no room",
+    "a write was refused for the disks of the followers",
     "a write was refused for those that wait",
     "a write was refused to keep room for a merge",
     "an acknowledgement was unsaid",
@@ -268,6 +272,7 @@ pub const RARE: &[&str] = &[
     "tables were merged",
     "tables were read as a power cut would leave them",
     "the atlas kept a disk from harm",
+    "the changes since a member's tables arrived",
     "the operator made a mistake",
 ];
 
