@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use raftmap::QuotaSource;
 use raftmap::node::io::inbox::Lane;
 use raftmap::node::io::serve::submit;
 use raftmap::node::io::state_files::StateFiles;
@@ -123,7 +124,8 @@ impl World {
         }
         (tray.files, life.lent) = (None, tray.lent.take());
         if self.setup.tables.is_some() {
-            self.has_quota_by_disk |= life.replica.raft().configuration().named().count() == 1;
+            self.has_quota_by_disk |= life.replica.raft().configuration().named().count() == 1
+                || matches!(life.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
             node.check_replica_left_tables_alone();
         }
         let number = self.nodes[at].lives;

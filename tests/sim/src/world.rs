@@ -235,7 +235,7 @@ pub struct World {
     pub latencies: Dice,
     /// How the jobs on tables fare.
     pub table_dice: Dice,
-    /// A node with tables was alone, so its quota has followed its disk.
+    /// The quota has followed the disks: the voters all may have tables.
     pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.
     pub nemesis: Dice,
