@@ -25,7 +25,7 @@ ROWS = ("load", "zipfian", "restart", "away", "rolling", "join", "digests")
 READS = (95, 50)
 LOOPBACK = "loopback"
 # A member's counters of the snapshots that it has received since its start: all, and those that held only changes.
-RECEIVED, CHANGES_RECEIVED = "net_snapshots_received", "node_changes_received"
+RECEIVED, CHANGES_RECEIVED = "net_snapshots_received", "node_snapshots_received_changes"
 SEND = """import glob, itertools, socket, sys
 left = int(sys.argv[2])
 files = [open(name, 'rb') for name in glob.glob(sys.argv[1] + '/table-*[0-9a-f]')]

@@ -184,6 +184,8 @@ pub const RARE: &[&str] = &[
     "a restored copy was set aside for a sibling",
     "a scan jumped over removed pairs",
     "a script replaced a disk by tolerates",
+    "a scrub completed a pass",
+    "a scrub found damage",
     "a second cluster acknowledged a write",
     "a second machine under an id was told so",
     "a second machine was started under a member's id",
