@@ -11,6 +11,7 @@ use quick_cache::{OptionsBuilder, Weighter};
 
 use super::BLOCK_BYTES;
 use super::buffers::{Buffer, Buffers, memory_of};
+use super::lookups::{LookupCounters, Lookups};
 
 /// The memory of an entry besides its bytes: its slot, its reference count, and its share of the evicted keys.
 const ENTRY_BYTES: u64 = 128;
@@ -43,6 +44,7 @@ struct Shared {
     buffers: Buffers,
     /// Indexed by [`Kind`].
     blocks: OnceLock<Option<[Blocks; 2]>>,
+    lookups: OnceLock<Box<LookupCounters>>,
 }
 
 impl BlockCache {
@@ -53,6 +55,7 @@ impl BlockCache {
             tables: 0.into(),
             buffers: Buffers::default(),
             blocks: OnceLock::new(),
+            lookups: OnceLock::new(),
         }))
     }
 
@@ -69,6 +72,11 @@ impl BlockCache {
         self.0.blocks.get().into_iter().flatten().flatten().map(Blocks::weight).sum()
     }
 
+    /// Its hits and misses so far.
+    pub fn lookups(&self) -> Lookups {
+        self.0.lookups.get().map(|lookups| lookups.sum()).unwrap_or_default()
+    }
+
     /// A number for a table that was just opened. A name would not do: a merge may replace a table under its own name.
     pub(super) fn next_table(&self) -> u64 {
         self.0.tables.fetch_add(1, Ordering::Relaxed)
@@ -81,11 +89,14 @@ impl BlockCache {
 
     #[inline]
     pub(super) fn get(&self, kind: Kind, key: Key) -> Option<Bytes> {
-        self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)
+        let bytes = self.0.blocks.get()?.as_ref()?[kind as usize].get(&key)?;
+        self.0.lookups.get_or_init(Box::default).hit(kind);
+        Some(bytes)
     }
 
-    /// Long values are left to the operating system's cache.
+    /// Takes a block that was read after a miss. Long values are left to the operating system's cache.
     pub(super) fn insert(&self, kind: Kind, key: Key, bytes: Bytes) {
+        self.0.lookups.get_or_init(Box::default).miss(kind);
         if kind == Kind::Data && bytes.len() > VALUE_BYTES_MAX {
             return;
         }

@@ -270,6 +270,10 @@ pub(super) struct DiskUse {
 }
 
 impl DiskUse {
+    pub(super) fn total(&self) -> u64 {
+        self.total.load(Ordering::Relaxed)
+    }
+
     pub(super) fn grow_to(&mut self, bytes: u64) {
         let more = bytes.saturating_sub(self.bytes);
         self.total.fetch_add(more, Ordering::Relaxed);

@@ -12,6 +12,7 @@
 //! | `read`      | [`Table`]: checked reads of blocks, and lookups                    |
 //! | `cursor`    | [`Cursor`]: the records in order, in either direction              |
 //! | `cache`     | [`BlockCache`]                                                     |
+//! | `lookups`   | [`Lookups`]: its hits and misses                                   |
 //! | `buffers`   | the memory of its blocks                                           |
 //! | `removed`   | [`RemovedRange`]: notes that let a scan jump over removed pairs    |
 //! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
@@ -25,6 +26,7 @@ mod cache;
 mod cursor;
 mod directory;
 mod footer;
+mod lookups;
 mod merge;
 mod name;
 mod read;
@@ -37,6 +39,7 @@ mod write;
 pub use self::cache::BlockCache;
 pub use self::cursor::{Cursor, Direction};
 pub use self::directory::TableDir;
+pub use self::lookups::Lookups;
 pub use self::merge::{Changes, Records, Tombstones};
 pub use self::name::{TableName, cover};
 pub use self::read::{Found, Table};

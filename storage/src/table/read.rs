@@ -39,7 +39,7 @@ struct Shared {
     number: u64,
     removed: Mutex<RemovedRanges>,
     /// Declared after the file, so that its bytes count until they are free.
-    _disk_use: Option<DiskUse>,
+    disk_use: Option<DiskUse>,
 }
 
 /// What a table has under a key.
@@ -87,7 +87,7 @@ impl Table {
             cache: cache.clone(),
             number: cache.next_table(),
             removed: Mutex::default(),
-            _disk_use: disk_use,
+            disk_use,
         };
         for part in [Part::Pairs, Part::Tombstones] {
             if let Some(root) = shared.footer.parts[part as usize].as_ref().map(|part| part.root) {
@@ -115,6 +115,16 @@ impl Table {
     /// The length of its file.
     pub fn file_bytes(&self) -> u64 {
         self.0.length
+    }
+
+    /// The bytes of all tables that are open or being written in its [`TableDir`](super::TableDir); 0 without one.
+    pub fn directory_bytes(&self) -> u64 {
+        self.0.disk_use.as_ref().map_or(0, DiskUse::total)
+    }
+
+    /// The cache that it shares with those tables.
+    pub fn cache(&self) -> &BlockCache {
+        &self.0.cache
     }
 
     /// The bytes of its keys and values, and [`RECORD_OVERHEAD`] for each record.
