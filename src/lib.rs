@@ -13,8 +13,7 @@
 //!
 //! - **It has** transactions, watches, locks, leader election, TTLs and backups, with blocking and async calls. In one process a
 //!   read runs on the caller's thread, and takes under a microsecond.
-//! - **It holds** more than fits in memory: the map of a single node then goes on in sorted files. A cluster's default quota keeps
-//!   its map within memory.
+//! - **It holds** more than fits in memory, alone and in a cluster: the map then goes on in sorted files, and the disk bounds it.
 //! - **It has no** SQL, no sharding and no old versions of keys. It needs Unix and a C compiler, and brings tokio. It compiles for
 //!   macOS, but has been run on Linux only.
 //!
@@ -212,6 +211,7 @@ pub mod cluster {
     pub use crate::wire::addresses::{AddressFault, WrongAddress};
     pub use crate::wire::client::{Metrics, NodeStatus};
     pub use crate::wire::cluster::{BootstrapState, ClusterInfo};
+    pub use crate::wire::footprint::{MemoryStatus, TableStatus};
     pub use crate::wire::members::{MemberRole, MemberStatus, Members, NodeInfo};
     pub use crate::wire::quota::{Quota, QuotaSource};
     pub use crate::wire::report::{NodeReport, Readiness};

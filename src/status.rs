@@ -9,7 +9,7 @@ use raftmap_net::Fingerprint;
 use serde_json::{Value, json};
 
 use crate::wire::addresses::WrongAddress;
-use crate::wire::client::NodeStatus;
+use crate::wire::client::{Metrics, NodeStatus};
 use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid};
 use crate::wire::members::{Address, MemberRole, MemberStatus, Members, NodeInfo};
 use crate::wire::quota::QuotaSource;
@@ -79,6 +79,11 @@ impl Row {
             None if self.counters.is_empty() => "0.1".into(),
             None => "0.2".into(),
         }
+    }
+
+    /// The counters, with their accessors.
+    pub fn metrics(&self) -> Metrics {
+        Metrics { counters: self.counters.clone() }
     }
 
     /// The free space on the node's disk. Releases before 0.4.0 do not report it.
@@ -275,10 +280,10 @@ fn change(members: &Members) -> Option<Value> {
 pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
     let (filled_bytes, fill_bytes) = row.filled().unzip();
-    let about = row.about.as_ref();
+    let (about, metrics) = (row.about.as_ref(), row.metrics());
     let revoked =
         |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));
-    json!({
+    let mut object = json!({
         "cluster_id": row.cluster_id().map(|id| id.to_string()),
         "bootstrap_state": row.info.as_ref().map(|info| bootstrap_state(info.state).0),
         "advises_join": row.info.as_ref().map(|info| info.advises_join),
@@ -319,7 +324,10 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
         "no_space": node.no_space,
         "lag": lag(node, leader),
         "counters": row.counters,
-    })
+    });
+    object["disk_spare_bytes"] = metrics.disk_spare_bytes().into();
+    (object["memory"], object["tables"]) = (json!(metrics.memory()), json!(metrics.tables()));
+    object
 }
 
 pub fn role(member: &MemberStatus) -> &'static str {

@@ -33,6 +33,7 @@ mod spans;
 mod stages;
 mod status;
 mod table_space;
+mod table_status;
 mod tables;
 mod transfers;
 mod turns;
@@ -550,6 +551,7 @@ impl Replica {
         self.propose_cluster_id();
         self.tend_quota();
         self.give_up_lead(now);
+        self.time_merge_wait(now);
         self.snapshot.tick();
         self.backlog.tick();
         self.tables.tick();

@@ -6,6 +6,7 @@
 pub mod addresses;
 pub mod client;
 pub mod cluster;
+pub mod footprint;
 pub mod handshake;
 pub mod hello;
 pub mod members;

@@ -19,6 +19,8 @@ from typing import Any
 
 ROOT = Path(__file__).resolve().parents[2]
 IDS = (1, 2, 3)
+# The member with little memory.
+SMALL, SMALL_MEMORY_MIB = 3, 128
 
 # Below the ephemeral range, so that no outgoing connection takes a port before its server binds it.
 PORTS = iter(random.sample(range(20_000, 32_000), 1_000))
@@ -167,6 +169,7 @@ class Cluster:
             # A browser that starts on a busy machine must not cause an election.
             "--election-min=1s",
             "--election-max=2s",
+            *([f"--memory={SMALL_MEMORY_MIB}MiB"] if id == SMALL else []),
         )
 
     def kill(self, id: int) -> None:
@@ -177,6 +180,17 @@ class Cluster:
             if fetch(self.url(id, "status")).json()["role"] == "leader":
                 return id
         raise Failure("no member leads")
+
+    def outgrow_memory(self) -> None:
+        """Writes until the member `SMALL` has tables, and the others have none."""
+        keys = range(SMALL_MEMORY_MIB * 2)
+        pairs = "".join(json.dumps({"key": f"large/{key:03}", "value": "v" * 125_000}) + "\n" for key in keys)
+        (self.box.directory / "pairs").write_text(pairs)
+        reach = [f"--servers={','.join(self.addresses.values())}", "--timeout=60s"]
+        for words in (["quota", "1GiB"], ["import", "--partial", str(self.box.directory / "pairs")]):
+            command = [str(self.binary), *words, *reach]
+            subprocess.run(command, env=self.box.environment, capture_output=True, check=True)
+        eventually("a member has tables", lambda: fetch(self.url(SMALL, "status")).json()["tables"])
 
     @contextlib.contextmanager
     def load(self) -> Iterator[None]:

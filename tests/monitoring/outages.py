@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
 
-from harness import IDS, Cluster, Sandbox, check, eventually, fetch, free_port, kill, sandbox
+from harness import IDS, SMALL, Cluster, Sandbox, check, eventually, fetch, free_port, kill, sandbox
 from prometheus_checks import EXAMPLES, promtool
 
 RULES = EXAMPLES / "alerts.yml"
@@ -36,6 +36,8 @@ class Real:
     restored_single: Scrape
     # Restored, and started with --join.
     restored: Scrape
+    # The members of a larger map. The leader is first, and the second has the series of a member with tables.
+    large: list[Scrape]
 
 
 def scrape(address: str, wanted: str) -> Scrape:
@@ -67,6 +69,10 @@ def observe(binary: Path, box: Sandbox) -> Real:
     run("backup", f"--servers={servers}", "--timeout=60s", f"--out={backup}")
     order = sorted(IDS, key=lambda id: id != cluster.leader())
     members = [scrape(cluster.http[id], "ready 1") for id in order]
+    cluster.outgrow_memory()
+    large = [scrape(cluster.http[id], "ready 1") for id in order]
+    of_tables = scrape(cluster.http[SMALL], "ready 1")
+    large[1] |= {key: value for key, value in of_tables.items() if re.match("table|merge|scrub", key[0])}
     for id in order[:2]:
         cluster.kill(id)
     survivor = scrape(cluster.http[order[2]], "has_leader 0")
@@ -76,7 +82,8 @@ def observe(binary: Path, box: Sandbox) -> Real:
         target = ["--id=1", f"--dir={box.directory / name}", f"--listen={listen}"]
         run("restore", f"--from={backup}", *target, "--accept-lost-writes")
     single, restored_single = alone("single", listen), alone("restored-single", listen)
-    return Real(members, survivor, single, restored_single, alone("restored", listen, f"--join={servers}"))
+    restored = alone("restored", listen, f"--join={servers}")
+    return Real(members, survivor, single, restored_single, restored, large)
 
 
 class Story:
@@ -94,7 +101,7 @@ class Story:
     def become(self, id: int, node: Scrape, start: float = START) -> "Story":
         self.vanish([id], start)
         # Whatever the disk of this machine is like.
-        calm = {("disk_free_bytes", ""): 100.0 * GIB} if ("disk_free_bytes", "") in node else {}
+        calm = {("disk_spare_bytes", ""): 100.0 * GIB} if ("disk_spare_bytes", "") in node else {}
         for (name, labels), value in (node | calm | {("up", ""): 1.0}).items():
             values = self.series.setdefault((id, name, labels), [None for _ in self.steps(0, None)])
             for step in self.steps(start, None):
@@ -149,7 +156,11 @@ class Story:
 
     def fill(self, minutes: float) -> "Story":
         """The disk of node 2 is full this long after the start."""
-        return self.set([2], "disk_free_bytes", lambda minute: 100 * GIB * (1 - minute / minutes))
+        return self.set([2], "disk_spare_bytes", lambda minute: 100 * GIB * (1 - minute / minutes))
+
+    def use_memory(self, share: float) -> "Story":
+        """The process of node 2 has this share of the node's memory."""
+        return self.set([2], "memory_limit_bytes", GIB, 0).set([2], "memory_resident_bytes", share * GIB)
 
     def inputs(self) -> list[dict[str, str]]:
         def text(values: list[float | None]) -> str:
@@ -172,6 +183,9 @@ Case = tuple[str, list[Story], int, str]
 def outages(real: Real) -> list[Case]:
     def three(minutes: int = 45) -> Story:
         return Story(real.members, minutes)
+
+    def large() -> Story:
+        return Story(real.large)
 
     other = Story(real.members, cluster="other")
     lost_member = "MemberDown MemberDisconnected NoFailureTolerated"
@@ -256,7 +270,26 @@ def outages(real: Real) -> list[Case]:
             61,
             "SoleVoter",
         ),
-        ("a disk has no room for a snapshot", [three().set([2], "disk_free_bytes", 1e6, 0)], 1, "DiskLow"),
+        ("a disk has no room for a snapshot", [three().set([2], "disk_spare_bytes", 1e6, 0)], 1, "DiskLow"),
+        (
+            "writes are refused to keep room for a merge",
+            [large().set([1], 'requests_refused_total reason="no_space"', lambda minute: minute)],
+            1,
+            "WritesRefusedForSpace!",
+        ),
+        (
+            "TTLs take nearly all their memory",
+            [large().set([2], "table_memory_limit_bytes", 100, 0).set([2], "table_memory_bytes", 81)],
+            6,
+            "TtlsNearLimit",
+        ),
+        ("a member takes nearly all its memory", [three().use_memory(0.96)], 16, "MemoryNearLimit"),
+        (
+            "writes wait for merges most of the time",
+            [large().set([2], "merge_wait_seconds_total", lambda minute: 50 * minute)],
+            28,
+            "MergesFallBehind",
+        ),
     ]
 
 
@@ -277,11 +310,14 @@ def operations(real: Real) -> list[Case]:
     busy.set([1], "commit_index", lambda minute: 1e3 * minute)
     # A snapshot of 30 GiB takes ten minutes, and then replaces the one before it.
     snapshots = three().set([2], "disk_needed_bytes", 30 * GIB, 0)
-    snapshots.set([2], "disk_free_bytes", lambda minute: (100 - 3 * minute) * GIB, end=START + 10)
+    snapshots.set([2], "disk_spare_bytes", lambda minute: (100 - 3 * minute) * GIB, end=START + 10)
     rejoined = Story([real.restored]).become(1, real.members[0], 3).set([1], "restore_epoch", 1, 0)
     filling = Story([real.members[0]]).set([1], "restore_epoch", 1, 0).set([1], "voters", 1, 0)
     upgrade = three().set([3], "ready", 0, end=START + 3)
     del upgrade.series[1, "ready", ""], upgrade.series[2, "ready", ""]
+    full_cache = Story(real.large).set([2], "table_memory_limit_bytes", 100, 0)
+    full_cache.set([2], "table_memory_bytes", 0, 0).set([2], 'table_memory_bytes part="cache"', 100)
+    burst = Story(real.large).set([2], "merge_wait_seconds_total", lambda minute: 60 * min(minute, 10))
     stories = {
         "two clusters are healthy": [three(), Story([real.single], cluster="other")],
         "a cluster is busy": [busy],
@@ -293,8 +329,11 @@ def operations(real: Real) -> list[Case]:
         "a single node was restored": [Story([real.restored_single])],
         "the others join a restored node": [rejoined],
         "a restored node sends its map to a new member": [filling],
-        "a large file is copied to a disk": [three().set([2], "disk_free_bytes", 40 * GIB)],
+        "a large file is copied to a disk": [three().set([2], "disk_spare_bytes", 40 * GIB)],
         "a large snapshot is written": [snapshots],
+        "the block cache is full": [full_cache],
+        "writes wait for one long merge": [burst],
+        "a program embeds a member": [three().use_memory(3)],
         "a disk will be full in a month": [three().fill(30 * 24 * 60)],
     }
     return [(name, clusters, 35, "") for name, clusters in stories.items()]
@@ -319,8 +358,8 @@ def unit_test(case: Case) -> dict[str, object]:
 def play(binary: Path) -> None:
     with sandbox() as box:
         real = observe(binary, box)
-        unknown = NAMED - {name for name, _ in real.members[0]}
-        check(f"a real leader exports the {len(NAMED)} metrics that the alerts name", not unknown, unknown)
+        unknown = NAMED - {name for node in real.large for name, _ in node}
+        check(f"real members export the {len(NAMED)} metrics that the alerts name", not unknown, unknown)
         cases = outages(real) + operations(real)
         for case in cases:
             file = box.directory / "story.json"

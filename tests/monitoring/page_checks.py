@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from browser import Browser
-from harness import IDS, Cluster, Response, check, eventually, fetch, sandbox
+from harness import IDS, SMALL, Cluster, Response, check, eventually, fetch, sandbox
 
 SAFE = "The data is safe"
 ATTENTION = "The data is safe, but the cluster needs attention"
@@ -31,6 +31,7 @@ def page(binary: Path) -> None:
             healthy(browser, cluster)
         appearance(browser)
         idle(browser, cluster)
+        tables(browser, cluster)
         leader = cluster.leader()
         report = fetch(cluster.url(leader, "status/cluster")).json()
         files = {path: fetch(cluster.url(leader, path)) for path in ("", "page.css", "page.js")}
@@ -128,6 +129,20 @@ def idle(browser: Browser, cluster: Cluster) -> None:
         lambda: [sample["reads_per_s"] for sample in fetch(url).json()["history"][-3:]],
         lambda rates: rates == [0] * 3,
     )
+
+
+def tables(browser: Browser, cluster: Cluster) -> None:
+    check("a map in memory shows nothing about tables", not browser.text("#tables"), browser.text("#tables"))
+    cluster.outgrow_memory()
+    size = r"[\d.]+ .?i?B"
+    row = rf"Node {SMALL} {size} of 128 MiB \d+ \({size}\) {size} (<?\d+%|.) \d+ \d+ \({size}\).*"
+    eventually(
+        "the one member with tables gets a row",
+        lambda: [" ".join(text.split()) for text in browser.texts("#tables .member")],
+        lambda seen: len(seen) == 1 and re.fullmatch(row, seen[0]),
+    )
+    browser.screenshot("tables")
+    fits_a_phone(browser, "tables")
 
 
 def marks(browser: Browser, name: str) -> list[int]:
@@ -281,7 +296,10 @@ def verdicts(canned: Canned) -> None:
         ({"used_bytes": 999, "quota_bytes": 1000}, "The map is at its quota", "bad"),
         ({"nodes": {1: {"no_space": True}}}, "Writes fail: the leader's disk is full", "bad"),
         ({"nodes": {2: {"no_space": True}}, "voters": 5}, ATTENTION, "warn"),
-        ({"nodes": {2: {"disk_free_bytes": 1}}}, ATTENTION, "warn"),
+        ({"nodes": {2: {"disk_spare_bytes": 1}}}, ATTENTION, "warn"),
+        ({"nodes": {SMALL: {"disk_free_bytes": 1}}}, SAFE, "good"),
+        ({"nodes": {2: {"memory": {"limit_bytes": 100, "resident_bytes": 96}}}}, ATTENTION, "warn"),
+        ({"nodes": {2: {"memory": {"limit_bytes": 100, "resident_bytes": 300}}}}, SAFE, "good"),
         ({"waits_for": "node 4 to catch up"}, ATTENTION, "warn"),
         ({"ready": False, "not_ready": "it is catching up"}, ATTENTION, "warn"),
         ({"tolerates": None}, "Fault tolerance is unknown", "warn"),
@@ -294,6 +312,18 @@ def verdicts(canned: Canned) -> None:
     for changes, headline, tone in cases:
         canned.show(**changes)
         expect(canned.browser, f"canned: {changes} gives {headline!r}", headline, tone)
+    real = next(node["tables"] for node in canned.report["nodes"] if node["id"] == SMALL)
+    findings: list[tuple[dict[str, object], str]] = [
+        ({"writes_wait": 1}, "until its merges have caught up"),
+        ({"ttl_bytes": 90, "ttl_limit_bytes": 100}, "90% of its memory for TTLs"),
+        ({"full_merge_bytes": 1 << 50}, "for a merge of its tables"),
+    ]
+    for fields, words in findings:
+        check_known(fields, real)
+        canned.show({SMALL: {"tables": real | fields}})
+        expect(canned.browser, f"canned: tables with {fields} need attention", ATTENTION, "warn")
+        found = canned.browser.text("#findings")
+        check(f"canned: the page says {words!r}", words in found, found)
 
 
 def no_report(canned: Canned) -> None:

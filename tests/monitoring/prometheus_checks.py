@@ -69,6 +69,7 @@ class Prometheus:
 def scraping(binary: Path) -> None:
     with sandbox() as box:
         cluster = Cluster(binary, box)
+        cluster.outgrow_memory()
         prometheus = Prometheus(box, cluster)
         with cluster.load():
             healthy(prometheus)

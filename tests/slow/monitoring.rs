@@ -28,7 +28,11 @@ fn once(address: SocketAddr, path: &str, code: u16) -> String {
 
 /// Starts a node with a listener, and returns that listener's address.
 fn spawn(cluster: &mut Cluster, id: u64) -> SocketAddr {
-    cluster.spawn_with(id, &["--http", "127.0.0.1:0"]);
+    spawn_with(cluster, id, &[])
+}
+
+fn spawn_with(cluster: &mut Cluster, id: u64, flags: &[&str]) -> SocketAddr {
+    cluster.spawn_with(id, &[&["--http", "127.0.0.1:0"], flags].concat());
     eventually_blocking("the listener", || {
         cluster.log(id).split_once("serves its status at http://")?.1.split_once('\n')?.0.parse().ok()
     })
@@ -119,7 +123,10 @@ async fn a_readiness_check_is_not_timed_as_a_read() {
 #[tokio::test(flavor = "multi_thread")]
 async fn every_metric_that_an_alert_names_is_exported() {
     let mut cluster = Cluster::prepare(2, &[]);
-    let all = [1, 2].map(|id| spawn(&mut cluster, id));
+    let all = [spawn(&mut cluster, 1), spawn_with(&mut cluster, 2, &["--memory", "16MiB"])];
+    // Only node 2 moves to tables.
+    cluster.call(&["quota", "1GiB"]).code(0);
+    (0..40).for_each(|key| _ = cluster.call(&["put", &key.to_string(), &"v".repeat(100_000)]).code(0));
     let rules = include_str!("../../examples/deploy/monitoring/alerts.yml");
     let words = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
     let named = Vec::from_iter(words.filter(|word| word.starts_with("raftmap_")));
@@ -130,6 +137,7 @@ async fn every_metric_that_an_alert_names_is_exported() {
         let missing = Vec::from_iter(named.iter().copied().filter(|name| !has(name)));
         if missing.is_empty() { Ok(()) } else { Err(missing) }
     });
+    assert!(!once(all[0], "/metrics", 200).contains("raftmap_table"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

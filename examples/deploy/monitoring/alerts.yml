@@ -97,7 +97,16 @@ groups:
           severity: critical
         annotations:
           summary: "Cluster {{ $labels.cluster }} refuses writes at its quota"
-          description: "Delete keys, or add the memory or disk that `raftmap quota` names."
+          description: "Delete keys, or add the memory or disk that `raftmap quota` names. With RaftmapTtlsNearLimit, add memory."
+
+      # A map with tables keeps room for a merge, so this can begin while the disk is far from full.
+      - alert: RaftmapWritesRefusedForSpace
+        expr: sum by (cluster) (increase(raftmap_requests_refused_total{reason="no_space"}[5m])) > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: "Cluster {{ $labels.cluster }} refuses writes for lack of disk space"
+          description: "Free some space on the leader's disk, enlarge it, or delete keys; no restart is needed."
 
       # A single voter never tolerates a failure, so it is left out.
       - alert: RaftmapNoFailureTolerated
@@ -176,21 +185,51 @@ groups:
           summary: "The map of cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its quota"
           description: "At the quota, writes that grow the map are refused. Delete keys, or add the memory or disk that `raftmap quota` names."
 
+      - alert: RaftmapTtlsNearLimit
+        expr: raftmap_table_memory_bytes{part="ttls"} / raftmap_table_memory_limit_bytes > 0.8
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The TTLs on {{ $labels.instance }} use {{ $value | humanizePercentage }} of their memory"
+          description: "TTLs stay in memory beside tables. At the limit a leader refuses new ones: add memory, or shorten them."
+
+      # A process with more than the limit embeds a member, which has only a share of it.
+      - alert: RaftmapMemoryNearLimit
+        expr: raftmap_memory_resident_bytes / raftmap_memory_limit_bytes > 0.95 <= 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} uses {{ $value | humanizePercentage }} of its memory"
+          description: "It may be killed. Add memory, or look for many long values in flight and for read snapshots that stay open."
+
+      # A bulk load may cause this too, and then only takes longer.
+      - alert: RaftmapMergesFallBehind
+        expr: rate(raftmap_merge_wait_seconds_total[10m]) > 0.5
+        for: 20m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Writes on {{ $labels.instance }} wait for merges {{ $value | humanizePercentage }} of the time"
+          description: "Its disk is too slow for this rate of writes, or has no room for a merge."
+
+      # The spare space includes what merges of tables give back, so no merge raises this or the next two.
       - alert: RaftmapDiskLow
-        expr: raftmap_disk_free_bytes < raftmap_disk_needed_bytes
+        expr: raftmap_disk_spare_bytes < raftmap_disk_needed_bytes
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: "The disk of {{ $labels.instance }} may lack room for the next snapshot"
-          description: "Without a snapshot the log is not compacted, and fills the disk. Free some space."
+          summary: "The disk of {{ $labels.instance }} may lack room for the next snapshot or merge"
+          description: "Without a snapshot the log fills the disk; without room for a merge of all tables, a leader refuses writes. Free some space."
 
       # The short range leaves out a single large file.
       - alert: RaftmapDiskFillsUp
         expr: |
-          predict_linear(raftmap_disk_free_bytes[1h], 12 * 3600) < raftmap_disk_needed_bytes
-            and predict_linear(raftmap_disk_free_bytes[15m], 12 * 3600) < raftmap_disk_needed_bytes
-            and delta(raftmap_disk_free_bytes[15m]) < 0
+          predict_linear(raftmap_disk_spare_bytes[1h], 12 * 3600) < raftmap_disk_needed_bytes
+            and predict_linear(raftmap_disk_spare_bytes[15m], 12 * 3600) < raftmap_disk_needed_bytes
+            and delta(raftmap_disk_spare_bytes[15m]) < 0
         for: 20m
         labels:
           severity: warning
@@ -201,10 +240,10 @@ groups:
       # The rest leaves out the node's own snapshot, unless that takes nearly all the space.
       - alert: RaftmapDiskFullSoon
         expr: |
-          predict_linear(raftmap_disk_free_bytes[3m], 3600) < 0
+          predict_linear(raftmap_disk_spare_bytes[3m], 3600) < 0
             and (
-              max_over_time(raftmap_disk_free_bytes[1h]) - raftmap_disk_free_bytes > 1.25 * raftmap_disk_needed_bytes
-                or raftmap_disk_free_bytes < 0.25 * raftmap_disk_needed_bytes
+              max_over_time(raftmap_disk_spare_bytes[1h]) - raftmap_disk_spare_bytes > 1.25 * raftmap_disk_needed_bytes
+                or raftmap_disk_spare_bytes < 0.25 * raftmap_disk_needed_bytes
             )
         for: 5m
         labels:

@@ -1,5 +1,7 @@
 //! `raftmap status`: a table of the status that each node reports.
 
+mod tables;
+
 use std::net::SocketAddr;
 
 use raftmap::status::{
@@ -21,6 +23,10 @@ const HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
 in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
 stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
+
+Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes`, the block \
+`cache` and the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
+are counted since the member's start.
 
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
 responded, or none has the id given by --cluster-id.
@@ -236,6 +242,7 @@ fn table(rows: &[Row]) -> String {
         })
         .collect();
     let mut lines = vec![output::table(&HEADING, &body, 3)];
+    lines.extend(tables::lines(rows));
     match members.level {
         0 => {}
         1 => lines.push(format!("cluster version 1; {}; {}", tolerance(members), why_level_1(rows))),
@@ -370,6 +377,34 @@ mod tests {
     #[test]
     fn a_row_for_each_server_also_for_one_that_is_silent() {
         crate::cli::tests::snapshot("status", &table(&rows()));
+    }
+
+    #[test]
+    fn only_members_with_tables_are_in_the_second_table() {
+        let mut rows = rows();
+        let counters = [
+            ("node_memory_bytes_now", 256 << 20),
+            ("node_resident_bytes_now", 120 << 20),
+            ("node_disk_free_bytes_now", 10 << 30),
+            ("map_tables_now", 7),
+            ("map_table_bytes_now", 5 << 30),
+            ("map_superseded_bytes_now", 1 << 30),
+            ("map_transient_table_bytes_now", 2 << 30),
+            ("map_tree_bytes_now", 9 << 20),
+            ("map_cache_bytes_now", 40 << 20),
+            ("map_cache_hits", 999),
+            ("map_cache_misses", 1),
+            ("map_table_merges", 3),
+            ("map_merged_bytes", 6 << 30),
+            ("map_merges_now", 1),
+            ("map_writes_wait_now", 1),
+        ];
+        rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
+        crate::cli::tests::snapshot("status_with_tables", &table(&rows));
+        let nodes = object(&rows)["nodes"].take();
+        assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
+        assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
+        assert_eq!(nodes[1]["disk_spare_bytes"], 13_u64 << 30);
     }
 
     #[test]

@@ -11,6 +11,8 @@ const FRESH_MS = POLL_MS + TIMEOUT_MS + 1000;
 const QUOTA_WARN = 0.8;
 // A write is refused if it would cross the quota, so a full map stays just below it.
 const QUOTA_FULL = 0.99;
+// The alerts have the same share.
+const MEMORY_WARN = 0.95;
 // The `viewBox` of a plot.
 const WIDTH = 600;
 const HEIGHT = 100;
@@ -76,11 +78,23 @@ function trouble(node) {
   return null;
 }
 
+/** What a member that works is short of, each as the rest of such a sentence. */
+function shortages({ tables, memory, no_space: isFull, disk_spare_bytes: spare }, report) {
+  const lacksRoom = !isFull && isNumber(spare) && spare < (tables?.full_merge_bytes ?? report.used_bytes);
+  const memoryShare = memory?.limit_bytes > 0 ? memory.resident_bytes / memory.limit_bytes : 0;
+  return [
+    lacksRoom && `may lack disk space for ${tables ? "a merge of its tables" : "its next snapshot"}`,
+    tables?.writes_wait > 0 && "holds writes back until its merges have caught up",
+    tables?.ttl_bytes > QUOTA_WARN * tables?.ttl_limit_bytes && `uses ${percent(tables.ttl_bytes / tables.ttl_limit_bytes)} of its memory for TTLs`,
+    // In a program that embeds a member, the process has more than the member's share.
+    memoryShare > MEMORY_WARN && memoryShare <= 1 && `uses ${percent(memoryShare)} of its memory`,
+  ].filter(Boolean);
+}
+
 /** Everything that needs attention, one sentence each. */
 function findings(report) {
   const found = report.nodes.filter(trouble).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${trouble(node)}.`);
-  const lacksRoom = (node) => !node.no_space && isNumber(node.disk_free_bytes) && node.disk_free_bytes < report.used_bytes;
-  found.push(...report.nodes.filter(lacksRoom).map((node) => `${nameOf(node.id)} may lack disk space for its next snapshot.`));
+  for (const node of report.nodes) found.push(...shortages(node, report).map((what) => `${nameOf(node.id)} ${what}.`));
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
   for (const { why } of report.wrong_addresses ?? []) found.push(`Wrong address: ${why}.`);
   if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
@@ -239,6 +253,20 @@ function showMember(row, node, report) {
   part(".more").hidden = notes.length === 0 && !isFilling(node);
 }
 
+function showTables(row, { id, memory, tables }) {
+  const show = (selector, text) => setText(row.querySelector(selector), text);
+  const known = (value) => (isNumber(value) ? bytes(value) : NONE);
+  const lookups = tables.cache_hits + tables.cache_misses;
+  show(".of", nameOf(id));
+  show(".memory", `${known(memory.resident_bytes)} of ${known(memory.limit_bytes)}`);
+  row.querySelector(".memory").title = `changes ${bytes(tables.tree_bytes)}, cache ${bytes(tables.cache_bytes)}, TTLs ${bytes(tables.ttl_bytes)}`;
+  show(".files", `${whole(tables.count)} (${bytes(tables.bytes)})`);
+  show(".superseded", bytes(tables.superseded_bytes));
+  show(".hits", lookups > 0 ? percent(tables.cache_hits / lookups) : NONE);
+  show(".cold", whole(tables.cold_reads));
+  show(".merges", `${whole(tables.merges)} (${bytes(tables.merged_bytes)})${tables.merges_running > 0 ? `, ${tables.merges_running} running` : ""}`);
+}
+
 // The plots
 
 const PLOTS = [
@@ -352,6 +380,9 @@ function showReport(report) {
   const found = findings(report);
   showSummary(report);
   showEach(document.querySelector("table"), ".member", nodes, () => fromTemplate("member"), (row, node) => showMember(row, node, report));
+  const onTables = nodes.filter((node) => node.tables);
+  showEach(document.querySelector("#tables table"), ".member", onTables, () => fromTemplate("on-tables"), showTables);
+  byId("tables").hidden = onTables.length === 0;
   setText(byId("activity"), `Activity on node ${report.node}`);
   PLOTS.forEach(showPlot);
   showLegend(report);

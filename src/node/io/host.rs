@@ -29,6 +29,7 @@ use crate::node::stop::StopReason;
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Outbound, SoftState};
 use crate::wire::client::Response;
+use crate::wire::footprint::{DISK_FREE, RESIDENT};
 use crate::wire::handshake::Note;
 use crate::wire::hello::Hello;
 use crate::wire::members::NodeInfo;
@@ -229,7 +230,8 @@ impl<F: Fs> Observation for LiveHost<F> {
             None => files.free_bytes(),
         };
         // A file system without a limit reports the maximum.
-        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| ("node_disk_free_bytes_now", free)));
+        counters.extend(free.filter(|free| *free < u64::MAX).map(|free| (DISK_FREE, free)));
+        counters.extend(crate::node::start::memory::resident().map(|bytes| (RESIDENT, bytes)));
         counters
     }
 }

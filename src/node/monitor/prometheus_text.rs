@@ -8,6 +8,7 @@ use prometheus::proto::{Bucket, Counter, Gauge, Histogram, LabelPair, Metric, Me
 use super::timings;
 use crate::node::host::Timed;
 use crate::node::shared::Shared;
+use crate::wire::footprint::TableStatus;
 use crate::wire::members::Members;
 use crate::wire::report::NodeReport;
 
@@ -17,8 +18,9 @@ pub(super) fn encode(
     expects_peers: bool,
 ) -> prometheus::Result<String> {
     let (mut all, status) = (Families::default(), &report.status);
-    let (counters, members) =
-        (report.metrics.clone().unwrap_or_default().counters, report.members.clone().unwrap_or_default());
+    let (metrics, members) =
+        (report.metrics.clone().unwrap_or_default(), report.members.clone().unwrap_or_default());
+    let counters = &metrics.counters;
     let count = |name: &str| counters.get(name).copied();
     let named = |prefix: &'static str| {
         counters.iter().filter_map(move |(name, count)| Some((name.strip_prefix(prefix)?, *count)))
@@ -69,15 +71,14 @@ pub(super) fn encode(
         "The size at which writes that grow the map are refused.",
         count("map_quota_bytes_now"),
     );
-    all.plain("tables", "Table files of a map that is larger than memory.", count("map_tables_now"));
-    all.plain("table_bytes", "The size of those files.", count("map_table_bytes_now"));
-    all.plain("table_flushes_total", "Tables that snapshots have written.", count("map_tables_written"));
-    all.plain("table_merges_total", "Complete merges of tables.", count("map_table_merges"));
+    let memory = metrics.memory();
+    all.plain("memory_limit_bytes", "The memory that this node may use.", memory.limit_bytes);
     all.plain(
-        "cold_reads_total",
-        "Queries that a reader thread has read from tables.",
-        count("map_cold_reads"),
+        "memory_resident_bytes",
+        "The resident memory of the whole process, without mapped files.",
+        memory.resident_bytes,
     );
+    metrics.tables().inspect(|status| tables(&mut all, status));
     all.plain("sessions", "Client sessions.", status.sessions);
     all.plain("watches", "Watch requests that wait for a change.", count("map_followers_now"));
     all.plain("log_bytes", "The log since the last snapshot.", status.raft_state_bytes);
@@ -87,8 +88,14 @@ pub(super) fn encode(
         "The space that the data directory can still take.",
         count("node_disk_free_bytes_now"),
     );
+    all.plain(
+        "disk_spare_bytes",
+        "That space, and what merges of tables give back by themselves.",
+        metrics.disk_spare_bytes(),
+    );
     let log_growth = status.max_raft_state.unwrap_or(0).saturating_sub(status.raft_state_bytes);
-    let needed = count("map_used_bytes_now").map(|map| map.saturating_add(log_growth));
+    let copy = metrics.tables().map(|tables| tables.full_merge_bytes).or(count("map_used_bytes_now"));
+    let needed = copy.map(|copy| copy.saturating_add(log_growth));
     all.plain(
         "disk_needed_bytes",
         "The space for the next snapshot or a merge of all tables, and for the log until then.",
@@ -126,6 +133,30 @@ pub(super) fn encode(
     let syncs = vec![timed(Timed::Sync, Vec::new())];
     all.add("fsync_duration_seconds", "Syncs of the write-ahead log.", MetricType::HISTOGRAM, syncs);
     TextEncoder::new().encode_to_string(&all.0)
+}
+
+fn tables(all: &mut Families, tables: &TableStatus) {
+    all.plain("tables", "Table files of a map that is larger than memory.", tables.count);
+    all.plain("table_bytes", "The size of those files.", tables.bytes);
+    all.plain("table_superseded_bytes", "Their overwritten and deleted pairs.", tables.superseded_bytes);
+    let parts = |tree: Option<u64>, cache, ttls| {
+        tree.map(|bytes| ("tree", bytes)).into_iter().chain([("cache", cache), ("ttls", ttls)])
+    };
+    let used = parts(Some(tables.tree_bytes), tables.cache_bytes, tables.ttl_bytes);
+    all.labelled("table_memory_bytes", "The memory of a map with tables.", "part", used);
+    let limits = parts(None, tables.cache_limit_bytes, tables.ttl_limit_bytes);
+    all.labelled("table_memory_limit_bytes", "The most memory that the part may have.", "part", limits);
+    let hits = [("data", tables.cache_hits), ("index", tables.index_hits)];
+    all.labelled("cache_hits_total", "Blocks that were found in the block cache.", "block", hits);
+    let misses = [("data", tables.cache_misses), ("index", tables.index_misses)];
+    all.labelled("cache_misses_total", "Blocks that were read from their file instead.", "block", misses);
+    all.plain("cold_reads_total", "Queries that a reader thread has read from tables.", tables.cold_reads);
+    all.plain("table_flushes_total", "Tables that snapshots have written.", tables.flushes);
+    all.plain("table_merges_running", "Merges of tables that are running.", tables.merges_running);
+    all.plain("table_merges_total", "Complete merges of tables.", tables.merges);
+    all.plain("table_merged_bytes_total", "The bytes that those have written.", tables.merged_bytes);
+    let waited = [(Vec::new(), tables.writes_waited_ms as f64 / 1e3)];
+    all.numbers("merge_wait_seconds_total", "The time for which writes have waited for merges.", waited);
 }
 
 fn peers(all: &mut Families, members: &Members, last: u64, shared: &Shared) {

@@ -64,6 +64,10 @@ impl Merges {
         !self.running.is_empty()
     }
 
+    pub(super) fn running_count(&self) -> usize {
+        self.running.len()
+    }
+
     /// Asks for a merge of all tables up to `index`.
     pub(super) fn want_all(&mut self, index: Index) {
         (self.wanted_through, self.has_given_up) = (self.wanted_through.max(Some(index)), false);
@@ -222,6 +226,7 @@ impl Replica {
             if replaced.is_some() {
                 sometimes!("tables were merged");
                 self.counts.merges += 1;
+                self.counts.merged_bytes += merged.file_bytes();
             }
             self.retire(replaced.unwrap_or_else(|| vec![merged]));
         } else {

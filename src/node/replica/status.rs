@@ -1,9 +1,11 @@
 //! This node's status, node info and metrics.
 
+use super::table_status::MergeWait;
 use super::{Arrived, Host, Replica};
 use crate::raft::RoleKind;
 use crate::wire::addresses::WRONG_ADDRESSES;
 use crate::wire::client::{Ask, Metrics, NodeStatus, Query};
+use crate::wire::footprint::MEMORY;
 use crate::wire::members::NodeInfo;
 use crate::wire::quota::QuotaSource;
 use crate::wire::turn::TurnRequest;
@@ -19,6 +21,8 @@ pub(super) struct Counts {
     pub(super) turn_commits: u64,
     pub(super) tables_written: u64,
     pub(super) merges: u64,
+    pub(super) merged_bytes: u64,
+    pub(super) merge_wait: MergeWait,
     /// Queries that a job has read from tables.
     pub(super) cold_reads: u64,
     pub(super) scrubbed_bytes: u64,
@@ -151,11 +155,6 @@ impl Replica {
             ("map_lives_now", self.map.ttls_len() as u64),
             ("map_read_snapshots_now", self.read_snapshots.count() as u64),
             ("map_read_snapshot_bytes_now", self.read_snapshots.bytes(&self.map)),
-            ("map_tables_now", self.map.tables().len() as u64),
-            ("map_table_bytes_now", self.table_bytes()),
-            ("map_tables_written", self.counts.tables_written),
-            ("map_table_merges", self.counts.merges),
-            ("map_cold_reads", self.counts.cold_reads),
             ("map_history_since", self.watches.history().since()),
         ];
         let own = own
@@ -163,6 +162,8 @@ impl Replica {
             .chain(quota.limit.map(|limit| ("map_quota_bytes_now", limit)))
             .chain(quota.set_by.into_iter().flat_map(QuotaSource::counters))
             .chain(self.membership.sole_holder(&self.raft).map(|id| ("raft_version_held_by_now", id.0)))
+            .chain(self.membership.memory().map(|memory| (MEMORY, memory)))
+            .chain(self.table_status().counters())
             .chain(self.stages.named());
         own.chain(self.disk.counters.named()).chain(host.counters()).collect()
     }

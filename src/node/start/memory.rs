@@ -36,6 +36,12 @@ pub(crate) fn usable(given: Option<u64>) -> Option<u64> {
     left.into_iter().chain(given).chain(of_system(read_small)).min()
 }
 
+/// The resident memory of this process without mapped files, where Linux tells it.
+pub(in crate::node) fn resident() -> Option<u64> {
+    let status = read_small("/proc/self/status".as_ref())?;
+    field_bytes(&status, "RssAnon:").or_else(|| field_bytes(&status, "VmRSS:"))
+}
+
 /// Whether the process has a limit that counts the stacks and heaps of its threads.
 pub(super) fn counts_threads() -> bool {
     address_space::is_limited()

@@ -308,6 +308,45 @@ fn a_batch_that_fails_changes_nothing_and_is_tried_again() {
 }
 
 #[test]
+fn the_metrics_show_reads_merges_and_the_writes_that_wait_for_them() {
+    let mut large = Large::alone(TableSizes { tables: 2, ..sizes() });
+    let status = |large: &mut Large| match large.world.call(0, Ask::Metrics) {
+        Ok(Answer::Metrics(metrics)) => metrics.tables().expect("the map has tables"),
+        other => panic!("{other:?}"),
+    };
+    let before = status(&mut large);
+    large.read(WARM);
+    let after = status(&mut large);
+    assert!(after.cache_hits > before.cache_hits && after.cache_misses == before.cache_misses, "{after:?}");
+    assert!(after.cache_misses > 0 && after.cache_bytes > 0 && after.cold_reads == 1, "{after:?}");
+
+    large.write(put(WARM, "new"));
+    large.fill_tree();
+    let snapshot = large.take(0, is_snapshot).expect("the tree is full");
+    large.run(0, snapshot);
+    let merge = large.take(0, is_merge).expect("there are as many tables as there may be");
+    large.world.run(3);
+    let running = status(&mut large);
+    assert_eq!([running.count, running.merges_running, running.writes_waited_ms], [2, 1, 0]);
+    assert!(running.superseded_bytes > OLD.len() as u64, "{running:?}");
+    (0..2).for_each(|_| large.fill_tree());
+    large.world.run(3);
+    let waiting = status(&mut large);
+    assert!(waiting.writes_wait == 1 && waiting.writes_waited_ms > 0, "{waiting:?}");
+    assert!(waiting.tree_bytes > 2 * TREE_BYTES as u64, "{waiting:?}");
+
+    large.run(0, merge);
+    let merged = status(&mut large);
+    assert_eq!(
+        [merged.merges, merged.merged_bytes, merged.transient_bytes],
+        [1, merged.bytes, running.bytes]
+    );
+    large.work();
+    let rested = status(&mut large);
+    assert_eq!([rested.writes_wait, rested.merges_running, rested.transient_bytes], [0; 3]);
+}
+
+#[test]
 fn a_merge_takes_only_tables_whose_snapshot_is_recorded() {
     let mut large = Large::alone(TableSizes { tables: 2, ..sizes() });
     large.fill_tree();

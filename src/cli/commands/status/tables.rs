@@ -1,0 +1,59 @@
+//! The part of `raftmap status` about members whose map is larger than their memory.
+
+use raftmap::cluster::{Metrics, TableStatus};
+use raftmap::status::Row;
+
+use crate::cli::args::size::show;
+use crate::cli::terminal::output;
+
+const HEADING: [&str; 12] = [
+    "id",
+    "memory",
+    "changes",
+    "cache",
+    "TTLs",
+    "tables",
+    "size",
+    "superseded",
+    "spare",
+    "cache hits",
+    "cold reads",
+    "merges",
+];
+
+/// A table with a row for each member that has tables, and a line for whatever needs attention. Nothing if no member has any.
+pub(super) fn lines(rows: &[Row]) -> Vec<String> {
+    let (mut body, mut notes) = (Vec::new(), Vec::new());
+    for row in rows {
+        let metrics = row.metrics();
+        let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
+        body.push(cells(node.id.0, &metrics, &tables));
+        if tables.writes_wait > 0 {
+            notes.push(format!("{}: writes wait until its merges have caught up", row.address));
+        }
+    }
+    let table = (!body.is_empty()).then(|| format!("\n{}\n", output::table(&HEADING, &body, 1)));
+    table.into_iter().chain(notes).collect()
+}
+
+fn cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
+    let (memory, known) = (metrics.memory(), |bytes: Option<u64>| bytes.map_or("?".into(), show));
+    let running = match tables.merges_running {
+        0 => String::new(),
+        count => format!(", {count} running"),
+    };
+    vec![
+        id.to_string(),
+        format!("{} of {}", known(memory.resident_bytes), known(memory.limit_bytes)),
+        show(tables.tree_bytes),
+        show(tables.cache_bytes),
+        show(tables.ttl_bytes),
+        tables.count.to_string(),
+        show(tables.bytes),
+        show(tables.superseded_bytes),
+        known(metrics.disk_spare_bytes()),
+        tables.cache_hit_ratio().map_or("-".into(), |ratio| format!("{:.0} %", (ratio * 100.0).floor())),
+        tables.cold_reads.to_string(),
+        format!("{} ({}){running}", tables.merges, show(tables.merged_bytes)),
+    ]
+}
