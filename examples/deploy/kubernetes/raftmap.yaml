@@ -124,7 +124,7 @@ spec:
             periodSeconds: 3
             timeoutSeconds: 3
             failureThreshold: 2
-          # The map's quota is derived from the memory limit. There is no CPU limit, because throttling delays heartbeats.
+          # A map that outgrows this memory goes on in tables. There is no CPU limit, because throttling delays heartbeats.
           resources:
             requests: { cpu: 500m, memory: 2Gi }
             limits: { memory: 2Gi }

@@ -11,7 +11,8 @@ use crate::cli::terminal::output::{self, Style};
 
 const HELP: &str = "\
 At the quota, writes that would grow the map are refused; reads, locks, backups, expiry and all other writes continue. By default \
-the quota of a cluster is derived from the smallest memory limit among the voters, and that of a single node from its disk. Setting it requires a member's or an operator's certificate, \
+the quota is a third of the smallest voter's disk; beside a member of release 0.3.0 or earlier, it follows the smallest voter's \
+memory. Setting it requires a member's or an operator's certificate, \
 and ends the way back to release 0.2.0, so it is refused while a member runs with --max-protocol 2.
 
 Exit codes: 0 done, 1 refused, 3 requested but not committed in time, 4 no server responded, or not allowed.

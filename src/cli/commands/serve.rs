@@ -134,7 +134,7 @@ pub(crate) struct Args {
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
     #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 1 << 20 }>)]
     disk_quota: Option<u64>,
-    /// Memory that this node may use on a shared machine; a larger map goes on disk, or in a cluster meets its quota. At least 16MiB. Default: the
+    /// Memory that this node may use on a shared machine; a larger map goes on in tables on disk. At least 16MiB. Default: the
     /// smallest of RAM, the cgroup limit and ulimit
     #[arg(long, env = "RAFTMAP_MEMORY", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 16 << 20 }>)]
     memory: Option<u64>,
