@@ -29,6 +29,8 @@ use crate::clerk::deadline::Countdown;
 use crate::clerk::error::Error;
 use crate::clerk::{Clerk, ConnectOptions};
 use crate::kv::{Outline, Page, Restore, RestoreError, Scan, StateMachine};
+use crate::progress::Reporter;
+pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 use crate::source::{self, SourceError, Unread};
 use crate::wire::client::{Answer, Ask};
@@ -148,7 +150,7 @@ pub async fn create(
     file: &Path,
     progress: impl FnMut(u64),
 ) -> Result<Backup, BackupError> {
-    create_with_id(servers, options, timeout, file, progress).await.map(|(backup, _)| backup)
+    take(servers, options, timeout, file, progress, Reporter::default()).await.map(|(backup, _)| backup)
 }
 
 /// As [`create`], and also returns the source cluster's id, which the file lacks at cluster version 1.
@@ -158,13 +160,24 @@ pub async fn create_with_id(
     options: &ConnectOptions,
     timeout: Duration,
     file: &Path,
-    progress: impl FnMut(u64),
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
+    take(servers, options, timeout, file, drop, Reporter::to(progress)).await
+}
+
+async fn take(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+    file: &Path,
+    received: impl FnMut(u64),
+    progress: Reporter,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = Output::begin(file).await?;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
     let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
     let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
-    Ok((receive(held, output, timeout, progress).await?, cluster_id))
+    Ok((receive(held, output, timeout, received, progress).await?, cluster_id))
 }
 
 impl Clerk {
@@ -192,7 +205,19 @@ impl Clerk {
     /// # Errors
     /// See [`BackupError`].
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
-        self.backing_up(file.as_ref().into()).await
+        self.backing_up(file.as_ref().into(), Reporter::default()).await
+    }
+
+    /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub async fn backup_with_progress(
+        &self,
+        file: impl AsRef<Path>,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<Backup, BackupError> {
+        self.backing_up(file.as_ref().into(), Reporter::to(progress)).await
     }
 
     /// Boxed, so that it is compiled in this crate.
@@ -200,6 +225,7 @@ impl Clerk {
     fn backing_up(
         &self,
         file: PathBuf,
+        progress: Reporter,
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
@@ -208,7 +234,7 @@ impl Clerk {
                 Some(node) => hold_in_process(self, node).await?,
                 None => hold_remotely(self).await?,
             };
-            receive(held, output, self.deadline(), drop).await
+            receive(held, output, self.deadline(), drop, progress).await
         })
     }
 }
@@ -218,7 +244,8 @@ async fn receive(
     Held { mut member, image, header, configuration }: Held,
     output: Output,
     timeout: Duration,
-    mut progress: impl FnMut(u64),
+    mut received: impl FnMut(u64),
+    progress: Reporter,
 ) -> Result<Backup, BackupError> {
     let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
@@ -229,13 +256,14 @@ async fn receive(
         };
         (offset, last) = (offset + bytes.len() as u64, is_last);
         writer = off_the_runtime(move || writer.write(&bytes).map(|()| writer)).await??;
-        progress(offset);
+        received(offset);
+        progress.report(Step::Receiving, offset, None);
     }
     drop(member);
     off_the_runtime(move || writer.publish()).await??;
     let published = output.folder.join(file_name(header.position));
     let checked = published.clone();
-    let backup = off_the_runtime(move || check(&checked)).await??;
+    let backup = off_the_runtime(move || Checked::read(&checked, &progress)).await??.backup();
     output.name(&published)?;
     Ok(backup)
 }
@@ -556,7 +584,18 @@ fn clear(folder: &Path) {
 /// # Errors
 /// See [`BackupError`].
 pub fn check(file: &Path) -> Result<Backup, BackupError> {
-    Checked::open(file).map(|checked| checked.backup())
+    Checked::read(file, &Reporter::default()).map(|checked| checked.backup())
+}
+
+/// As [`check`], and calls `progress` often.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn check_with_progress(
+    file: &Path,
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<Backup, BackupError> {
+    Checked::open(file, progress).map(|checked| checked.backup())
 }
 
 /// A backup that was verified. Its pairs stay in the file.
@@ -573,21 +612,28 @@ impl Checked {
     ///
     /// # Errors
     /// See [`BackupError`].
-    pub fn open(file: &Path) -> Result<Self, BackupError> {
-        let (reader, mut restore) = (source::open_backup(file)?, Restore::for_tables());
+    pub fn open(
+        file: &Path,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<Self, BackupError> {
+        Self::read(file, &Reporter::to(progress))
+    }
+
+    fn read(file: &Path, progress: &Reporter) -> Result<Self, BackupError> {
+        let (reader, mut restore) = (source::open_backup(file, progress)?, Restore::for_tables());
+        let mut has_read = progress.counting(Step::Reading, reader.content_len());
         for chunk in reader.content() {
-            restore.feed(&chunk?).map_err(invalid(file))?;
+            restore.feed(&chunk.inspect(|chunk| has_read(chunk.len()))?).map_err(invalid(file))?;
         }
         let outline = restore.finish_without_pairs().map_err(invalid(file))?;
         let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
         // The TTLs come after the pairs, so matching them takes a second pass.
         if checked.outline.ttls() > 0 {
-            checked
-                .for_each(|_, ttl| {
-                    with_ttl += u64::from(ttl.is_some());
-                    Ok::<_, std::convert::Infallible>(())
-                })?
-                .unwrap_or_else(|never| match never {});
+            let count = |_: Record<'_>, ttl: Option<Duration>| {
+                with_ttl += u64::from(ttl.is_some());
+                Ok::<_, std::convert::Infallible>(())
+            };
+            checked.pass(progress, count)?.unwrap_or_else(|never| match never {});
         }
         checked.outline.check_ttls(with_ttl).map_err(invalid(file)).map(|()| checked)
     }
@@ -603,8 +649,17 @@ impl Checked {
     /// The file can no longer be read. The inner error is that of `visit`.
     pub fn for_each<E>(
         &self,
+        visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, BackupError> {
+        self.pass(&Reporter::default(), visit)
+    }
+
+    fn pass<E>(
+        &self,
+        progress: &Reporter,
         mut visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
+        let mut has_read = progress.counting(Step::Reading, self.reader.content_len());
         let (mut restore, mut visited) = (Restore::for_tables(), Ok(()));
         let mut chunks = self.reader.content();
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
@@ -613,7 +668,8 @@ impl Checked {
                     visited = visit(pair, self.outline.ttl(pair.key));
                 }
             };
-            restore.feed_passing(&chunk?, pass).map_err(invalid(&self.path))?;
+            let chunk = chunk.inspect(|chunk| has_read(chunk.len()))?;
+            restore.feed_passing(&chunk, pass).map_err(invalid(&self.path))?;
         }
         Ok(visited)
     }
@@ -641,7 +697,7 @@ impl Contents {
     /// # Errors
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
-        let reader = source::open_backup(file)?;
+        let reader = source::open_backup(file, &Reporter::default())?;
         let mut restore = Restore::new();
         for chunk in reader.content() {
             restore.feed(&chunk?).map_err(invalid(file))?;

@@ -156,6 +156,7 @@ pub mod http;
 mod local;
 #[cfg(feature = "mapreduce")]
 pub mod mapreduce;
+mod progress;
 #[cfg(feature = "redis")]
 pub mod redis;
 pub mod restore;

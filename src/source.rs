@@ -12,6 +12,8 @@ use raftmap_storage::fs::{Fs, write_all_at};
 use raftmap_storage::os::{OsFile, OsFs, open_stream, unnamed_file};
 use raftmap_storage::snapshot::{Arriving, Reader, SnapshotError};
 
+use crate::progress::{Reporter, Step};
+
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
 const UNVERIFIED_MAX: u64 = 16 << 20;
 
@@ -90,26 +92,26 @@ pub(crate) enum Identified {
 }
 
 /// Finds out what `path` is, and receives it if it is a stream.
-pub(crate) fn identify(fs: &impl Fs, path: &Path) -> Result<Identified, Unread> {
+pub(crate) fn identify(fs: &impl Fs, path: &Path, progress: &Reporter) -> Result<Identified, Unread> {
     match fs.identify(path).map_err(|source| unreadable(path, source))? {
         kind @ (None | Some(Kind::Backup | Kind::Snapshot | Kind::DataDirectory | Kind::Directory)) => {
             Ok(Identified::InPlace(kind))
         }
-        Some(Kind::Stream | Kind::Gzip) => Ok(Identified::Received(receive(path)?.into())),
+        Some(Kind::Stream | Kind::Gzip) => Ok(Identified::Received(receive(path, progress)?.into())),
         Some(kind) => Err(other_kind(path, kind, false)),
     }
 }
 
 /// Opens and verifies a backup.
-pub(crate) fn open_backup(path: &Path) -> Result<Reader, Unread> {
-    match identify(&OsFs, path)? {
+pub(crate) fn open_backup(path: &Path, progress: &Reporter) -> Result<Reader, Unread> {
+    match identify(&OsFs, path, progress)? {
         Identified::InPlace(Some(kind)) if kind.is_directory() => Err(other_kind(path, kind, false)),
-        Identified::InPlace(_) => Ok(Reader::open_file(&OsFs, path)?),
+        Identified::InPlace(_) => Ok(Reader::open_file_with_progress(&OsFs, path, progress.verifying())?),
         Identified::Received(reader) => Ok(*reader),
     }
 }
 
-fn receive(path: &Path) -> Result<Reader, Unread> {
+fn receive(path: &Path, progress: &Reporter) -> Result<Reader, Unread> {
     let input = open_stream(path).map_err(|source| unreadable(path, source))?;
     if input.is_terminal() {
         return Err(SourceError::Terminal { path: path.into() }.into());
@@ -117,7 +119,7 @@ fn receive(path: &Path) -> Result<Reader, Unread> {
     let dir = std::env::temp_dir();
     // A tenth is left to the other programs that need the directory.
     let room = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
-    Stream::new(path, input)?.spool(&dir, room)
+    Stream::new(path, input)?.spool(&dir, room, progress)
 }
 
 /// A source that is read in order, and decompressed if need be.
@@ -154,7 +156,7 @@ impl<'a> Stream<'a> {
     }
 
     /// Copies the stream to a file of at most `room` bytes in `dir`, and verifies that.
-    fn spool(mut self, dir: &Path, room: u64) -> Result<Reader, Unread> {
+    fn spool(mut self, dir: &Path, room: u64, progress: &Reporter) -> Result<Reader, Unread> {
         let (path, gzipped) = (self.path, self.gzipped);
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
         let begins_as = Kind::of_head(&self.piece);
@@ -171,6 +173,7 @@ impl<'a> Stream<'a> {
             }
             write_all_at(&file, &self.piece, length).map_err(no_room)?;
             length = end;
+            progress.report(Step::Receiving, length, None);
             match arriving.verify_up_to(&file, length.saturating_sub(UNVERIFIED_MAX)) {
                 Err(_) if begins_as == Kind::Unknown => return Err(other_kind(path, begins_as, gzipped)),
                 verified => verified?,
@@ -178,7 +181,7 @@ impl<'a> Stream<'a> {
             self.read_piece()?;
         }
         match Kind::of_file(&file).map_err(no_room)? {
-            Kind::Backup => Ok(Reader::of_file(file, path)?),
+            Kind::Backup => Ok(Reader::of_file_with_progress(file, path, progress.verifying())?),
             kind => Err(other_kind(path, kind, gzipped)),
         }
     }
@@ -212,7 +215,9 @@ mod tests {
     fn a_stream_is_copied_only_while_its_checksums_match_and_there_is_room() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, path) = (temp.path(), Path::new("pipe"));
-        let spool = |input: &mut dyn Read, room| Stream::new(path, input).unwrap().spool(dir, room);
+        let spool = |input: &mut dyn Read, room| {
+            Stream::new(path, input).unwrap().spool(dir, room, &Reporter::default())
+        };
         let long = backup(dir, UNVERIFIED_MAX + 500_000);
         let room = UNVERIFIED_MAX + (1 << 20);
         assert_eq!(spool(&mut &long[..], room).unwrap().id().length, long.len() as u64);

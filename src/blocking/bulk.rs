@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::Map;
-use crate::backup::{Backup, BackupError};
+use crate::backup::{Backup, BackupError, Progress};
 use crate::errors::LoadError;
 use crate::results::Row;
 
@@ -56,5 +56,17 @@ impl Map {
     /// As [`Clerk::backup`](crate::Clerk::backup).
     pub fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
         self.runtime.wait_timed(self.inner.backup(file.as_ref()))
+    }
+
+    /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
+    ///
+    /// # Errors
+    /// As [`Clerk::backup`](crate::Clerk::backup).
+    pub fn backup_with_progress(
+        &self,
+        file: impl AsRef<Path>,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<Backup, BackupError> {
+        self.runtime.wait_timed(self.inner.backup_with_progress(file.as_ref(), progress))
     }
 }

@@ -41,14 +41,20 @@
 // | `source`        | one backup or data directory, opened for reading            |
 // | `snapshot`      | a source's snapshot and its map, in memory or in tables     |
 // | `unnamed`       | the temporary file for a map that does not fit in memory    |
+// | `in_file`       | a large snapshot that is restored as it is read             |
 // | `evidence`      | what one source shows of the cluster that it belongs to     |
 // | `lineage`       | whether the sources hold one history, and which may be used |
 // | `lineage_tests` | sources of several clusters, sound and damaged              |
 // | `table_tests`   | sources that are larger than memory                         |
 // | `recovered`     | the newest snapshot and the log after it, put together      |
 // | `target`        | whether the new data directory may be created               |
+// | `export`        | all pairs that were found                                   |
+// | `past_damage`   | those that are certain beside damaged blocks of tables      |
 mod evidence;
+mod export;
+mod in_file;
 mod lineage;
+mod past_damage;
 mod recovered;
 mod snapshot;
 mod source;
@@ -67,7 +73,10 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
 use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
+#[doc(hidden)]
+pub use self::export::{Exported, look_past_damage};
 use self::recovered::Left;
+use self::snapshot::Reading;
 use crate::config::NodeConfig;
 use crate::kv::{self, Page, Scan};
 use crate::node::io::state_files::StateFiles;
@@ -76,6 +85,7 @@ use crate::node::membership::lineage::Lineage;
 use crate::node::snapshot::jobs;
 use crate::node::start::open;
 use crate::node::{NodeOptions, OptionsError, StartError};
+use crate::progress::{Progress, Reporter, Step};
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
@@ -247,8 +257,8 @@ impl From<Unread> for RestoreError {
 /// source is taken from another. A backup may be gzipped or a pipe, and must then be whole. A source that is named twice counts
 /// once. Changes nothing.
 ///
-/// All tables of a data directory are read and verified. A backup that does not fit in memory is copied to an unnamed file in the
-/// directory for temporary files.
+/// All tables of a data directory are read and verified. Memory holds the sessions, the TTLs and what the logs change, but no
+/// other pairs: a large snapshot that a log continues is copied to an unnamed file in the directory for temporary files.
 ///
 /// # Errors
 /// See [`RestoreError`]. Damage is not an error as long as a consistent state can be recovered.
@@ -256,10 +266,21 @@ pub fn look(sources: &[PathBuf]) -> Result<Found, RestoreError> {
     look_on(OsFs, sources)
 }
 
+/// As [`look`], and calls `progress` often: now, and while the result is restored.
+///
+/// # Errors
+/// As [`look`].
+pub fn look_with_progress(
+    sources: &[PathBuf],
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<Found, RestoreError> {
+    Ok(Found(recovered::gather(&OsFs, sources, &Reading::new(Reporter::to(progress)))?, OsFs))
+}
+
 /// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(recovered::gather(&fs, sources, snapshot::fits_in_memory)?, fs))
+    Ok(Found(recovered::gather(&fs, sources, &Reading::new(Reporter::default()))?, fs))
 }
 
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
@@ -291,12 +312,14 @@ impl<F: Fs> Found<F> {
         self.0.map.len() as u64
     }
 
-    /// A page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) returns it.
+    /// A page of the pairs that would be restored, as [`Clerk::scan`](crate::Clerk::scan) returns it. The first call copies a
+    /// large backup to an unnamed file in the directory for temporary files.
     ///
     /// # Errors
-    /// [`RestoreError::Snapshot`]: a table of a map that is larger than memory can no longer be read.
+    /// [`RestoreError::Snapshot`]: a source can no longer be read. [`RestoreError::Source`]: that copy has no room.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
-        self.0.map.scan(scan).map_err(snapshot::unread)
+        let copied = self.0.in_file.as_ref().map(in_file::InFile::map).transpose()?;
+        copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::unread)
     }
 
     /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.
@@ -381,7 +404,7 @@ impl<F: Fs> Found<F> {
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
             return Err(not_empty());
         }
-        let Left { mut map, configuration, term, .. } = left;
+        let Left { mut map, in_file, configuration, term, progress, .. } = left;
         let (index, term) = (Index(map.applied().index.0.saturating_add(GAP)), term.next());
         let base = Position { index, term: map.applied().term };
         map.pass_to(Position { index, term });
@@ -392,8 +415,20 @@ impl<F: Fs> Found<F> {
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
         let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
         record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
-        let written =
-            jobs::write(&fs, dir, identity.cluster, &map.image(), &configuration, Some(&wal.guard()));
+        let target = jobs::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
+        let (header, writing) =
+            ((map.applied(), &configuration), |bytes| progress.counting(Step::Writing, bytes));
+        let written = match &in_file {
+            Some(file) => {
+                jobs::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
+            }
+            None => jobs::write_chunks(
+                target,
+                header,
+                map.image().into_chunks(),
+                writing(map.pair_records_bytes()),
+            ),
+        };
         let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
         let hard_state = Some(HardState { term, vote: None });
         wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;

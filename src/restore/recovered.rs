@@ -12,12 +12,15 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Piece, Salvaged};
 
 use super::evidence::Evidence;
+use super::in_file::InFile;
 use super::lineage::Lineage;
-use super::snapshot::{Fits, Snapshot};
+use super::past_damage::PastDamage;
+use super::snapshot::{Reading, Snapshot};
 use super::source::{self, Opened, later, rank};
 use super::{RestoreError, Source, resolved};
 use crate::kv::StateMachine;
 use crate::node::snapshot::jobs;
+use crate::progress::Reporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
@@ -26,7 +29,12 @@ pub(super) struct Left<F: Fs> {
     pub(super) cluster: ClusterId,
     /// The id of the cluster whose history this is.
     pub(super) cluster_id: Option<ClusterUuid>,
+    /// With `in_file`, it lacks its pairs.
     pub(super) map: StateMachine,
+    pub(super) in_file: Option<InFile>,
+    /// Only for an export of tables that may be damaged.
+    pub(super) past_damage: Option<PastDamage>,
+    pub(super) progress: Reporter,
     /// The newest configuration among the applied entries.
     pub(super) configuration: Configuration,
     /// The highest term in any source.
@@ -38,14 +46,14 @@ pub(super) struct Left<F: Fs> {
 }
 
 /// Reads the sources and merges their content.
-pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf], fits: Fits) -> Result<Left<F>, RestoreError> {
+pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf], reading: &Reading) -> Result<Left<F>, RestoreError> {
     let mut named = BTreeSet::new();
     let paths = paths.iter().filter(|path| named.insert(resolved(path)));
-    let mut opened = paths.map(|path| Opened::new(fs, path, fits)).collect::<Result<Vec<_>, _>>()?;
+    let mut opened = paths.map(|path| Opened::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
-    let merged = merge(fs, &mut opened);
+    let merged = merge(fs, &mut opened, reading);
     // An entry that was not read is not lost, and whatever was concluded without it is void.
     for source in &mut opened {
         if let Some(failure) = source.log.as_mut().and_then(Salvaged::take_failure) {
@@ -55,7 +63,7 @@ pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf], fits: Fits) -> Result<Lef
     Ok(Left { _held: opened, ..merged? })
 }
 
-fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>]) -> Result<Left<F>, RestoreError> {
+fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>], reading: &Reading) -> Result<Left<F>, RestoreError> {
     let evidence = opened.iter_mut().map(|source| Evidence::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
     let lineage = Lineage::of(&evidence, opened)?;
     let sources = opened.iter().enumerate().map(|(at, source)| lineage.describe(at, source)).collect();
@@ -63,7 +71,7 @@ fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>]) -> Result<Left<F>, RestoreErro
 
     let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.uses(*at));
     let mut used: Vec<&mut Opened<F>> = used.map(|(_, source)| source).collect();
-    let Some((cluster, configuration, map)) = begin(&mut used)? else {
+    let Some((cluster, configuration, map, in_file)) = begin(&mut used)? else {
         lineage.check_ignored(Position::ZERO)?;
         return Err(RestoreError::NoBeginning);
     };
@@ -73,6 +81,9 @@ fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>]) -> Result<Left<F>, RestoreErro
         cluster_id: None,
         term,
         map,
+        in_file,
+        past_damage: reading.passes_damage.then(PastDamage::default),
+        progress: reading.progress.clone(),
         configuration,
         missing: None,
         _held: Vec::new(),
@@ -83,20 +94,26 @@ fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>]) -> Result<Left<F>, RestoreErro
     Ok(left)
 }
 
-type Beginning = (ClusterId, Configuration, StateMachine);
+type Beginning = (ClusterId, Configuration, StateMachine, Option<InFile>);
 
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
 fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Result<Option<Beginning>, RestoreError> {
+    let logs = opened.iter().filter_map(|source| source.log.as_ref());
+    let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
     let mut snapshots: Vec<&mut Snapshot> =
         opened.iter_mut().filter_map(|source| source.snapshot.as_mut()).collect();
     snapshots.sort_by_key(|snapshot| std::cmp::Reverse(rank(snapshot.position())));
     for snapshot in snapshots {
-        if let (Some(map), Ok(configuration)) = (snapshot.map()?, jobs::configuration_of(&snapshot.reader)) {
-            return Ok(Some((snapshot.reader.header().cluster, configuration, map)));
+        let stays_in_file = snapshot.needs_copy() && log_end <= snapshot.position().index;
+        let map = if stays_in_file { snapshot.outline()? } else { snapshot.map()? };
+        if let (Some(map), Ok(configuration)) = (map, jobs::configuration_of(&snapshot.reader)) {
+            let in_file = stays_in_file.then(|| InFile::new(snapshot.clone()));
+            return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }
     let bootstrap = opened.iter_mut().find_map(|source| source.bootstrap());
-    Ok(bootstrap.map(|(bootstrap, map)| (bootstrap.cluster, Configuration::first(&bootstrap.voters), map)))
+    Ok(bootstrap
+        .map(|(bootstrap, map)| (bootstrap.cluster, Configuration::first(&bootstrap.voters), map, None)))
 }
 
 /// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
@@ -139,6 +156,9 @@ impl<F: Fs> Left<F> {
     }
 
     fn execute(&mut self, entry: &Entry) -> Result<(), RestoreError> {
+        if let Some(past_damage) = &mut self.past_damage {
+            return past_damage.execute(&mut self.map, entry);
+        }
         if let Some(configuration) = source::apply(&mut self.map, entry)? {
             self.configuration = configuration;
         }

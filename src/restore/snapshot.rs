@@ -1,5 +1,5 @@
-//! A source's snapshot and its map: in memory, on the tables of its data directory, or on a temporary table if it holds more pairs
-//! than fit in memory. The map's reads wait for the disk.
+//! A source's snapshot and its map: in memory, on the tables of its data directory, or on a temporary table if it is large.
+//! The map's reads wait for the disk.
 
 use std::path::{Path, PathBuf};
 
@@ -10,34 +10,56 @@ use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
 use super::unnamed::Unnamed;
-use crate::kv::StateMachine;
+use crate::kv::{Restore, StateMachine};
 use crate::node::snapshot::jobs::{self, LoadError};
 use crate::node::snapshot::tables::{self, Spilling};
 use crate::node::start::memory;
 use crate::node::tables::sizes::TableSizes;
+use crate::progress::{Reporter, Step};
 use crate::source::SourceError;
 
 /// The block cache of each source, for the lookups of a replay.
 const CACHE_BYTES: u64 = 8 << 20;
+/// No larger snapshot is loaded into memory, however much there is.
+const LOADED_BYTES_MAX: u64 = 16 << 20;
 /// A snapshot of this size fits in the memory of any process.
 const SMALL_BYTES: u64 = 1 << 20;
+/// The verification of tables is reported in pieces of this size.
+const REPORTED_BYTES: usize = 64 << 10;
 
-/// Whether a snapshot of this many bytes is loaded into memory.
-pub(super) type Fits = fn(u64) -> bool;
+/// How the sources are read.
+#[derive(Clone)]
+pub(super) struct Reading {
+    /// Whether a snapshot of this many bytes is loaded into memory.
+    pub(super) is_loaded: fn(u64) -> bool,
+    /// Whether tables are used without being verified: see [`past_damage`](super::past_damage).
+    pub(super) passes_damage: bool,
+    pub(super) progress: Reporter,
+}
+
+impl Reading {
+    pub(super) fn new(progress: Reporter) -> Self {
+        let is_loaded = |bytes| bytes <= LOADED_BYTES_MAX && fits_in_memory(bytes);
+        Self { is_loaded, passes_damage: false, progress }
+    }
+}
 
 /// The rule that a node in this process would follow.
-pub(super) fn fits_in_memory(bytes: u64) -> bool {
+fn fits_in_memory(bytes: u64) -> bool {
     bytes <= SMALL_BYTES || bytes <= TableSizes::for_memory(memory::usable(None)).map_bytes
 }
 
 /// An intact snapshot file, with intact tables if it needs any.
+#[derive(Clone)]
 pub(super) struct Snapshot {
     pub(super) reader: Reader,
     /// The source that it belongs to.
     source: PathBuf,
     pairs: Pairs,
+    progress: Reporter,
 }
 
+#[derive(Clone)]
 enum Pairs {
     /// In the file, from which each use loads them.
     Small,
@@ -51,25 +73,55 @@ enum Pairs {
 
 impl Snapshot {
     /// A file that was given as a backup.
-    pub(super) fn alone(reader: Reader, source: &Path, fits: Fits) -> Result<Self, RestoreError> {
+    pub(super) fn alone(reader: Reader, source: &Path, reading: &Reading) -> Result<Self, RestoreError> {
         if tables::needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Err(RestoreError::NeedsTables { path: source.into() });
         }
-        let pairs = if fits(reader.id().length) { Pairs::Small } else { Pairs::Large };
-        Ok(Self { reader, source: source.into(), pairs })
+        let pairs = if (reading.is_loaded)(reader.id().length) { Pairs::Small } else { Pairs::Large };
+        Ok(Self { reader, source: source.into(), pairs, progress: reading.progress.clone() })
     }
 
     /// A snapshot in the data directory `dir`, whose id is `disk` unless that is lost. Reads every byte of its tables.
     pub(super) fn in_directory<F: Fs>(
         reader: Reader,
         (fs, dir, disk): (&F, &Path, Option<DiskId>),
-        fits: Fits,
+        reading: &Reading,
     ) -> Result<Self, RestoreError> {
         if !tables::needs_tables(&reader).map_err(RestoreError::Snapshot)? {
-            return Self::alone(reader, dir, fits);
+            return Self::alone(reader, dir, reading);
         }
-        let tables = verified_tables(fs, dir, disk, reader.id().position).map_err(RestoreError::Snapshot)?;
-        Ok(Self { reader, source: dir.into(), pairs: Pairs::InTables(tables) })
+        let tables = open_tables(fs, dir, disk, reader.id().position).map_err(RestoreError::Snapshot)?;
+        if !reading.passes_damage {
+            verify(&tables, &reading.progress).map_err(RestoreError::Snapshot)?;
+        }
+        Ok(Self {
+            reader,
+            source: dir.into(),
+            pairs: Pairs::InTables(tables),
+            progress: reading.progress.clone(),
+        })
+    }
+
+    /// Whether [`map`](Self::map) would copy its pairs to a table.
+    pub(super) fn needs_copy(&self) -> bool {
+        matches!(self.pairs, Pairs::Large)
+    }
+
+    /// The map without its pairs. `None`: the content is no valid map.
+    pub(super) fn outline(&self) -> Result<Option<StateMachine>, RestoreError> {
+        let mut restore = Restore::for_tables();
+        match self.read(|chunk| _ = restore.feed(chunk)) {
+            Err(error @ SnapshotError::Io { .. }) => return Err(RestoreError::Snapshot(error)),
+            Err(_) => return Ok(None),
+            Ok(()) => {}
+        }
+        let map = restore.finish_without_pairs().ok().map(|outline| outline.into_map());
+        Ok(map.filter(|map| map.applied() == self.position()))
+    }
+
+    fn read(&self, mut feed: impl FnMut(&[u8])) -> Result<(), SnapshotError> {
+        let mut has_read = self.progress.counting(Step::Reading, self.reader.content_len());
+        self.reader.content().try_for_each(|chunk| chunk.inspect(|it| has_read(it.len())).map(|it| feed(&it)))
     }
 
     pub(super) fn position(&self) -> Position {
@@ -80,9 +132,13 @@ impl Snapshot {
     pub(super) fn map(&mut self) -> Result<Option<StateMachine>, RestoreError> {
         let loaded = match &self.pairs {
             Pairs::Small => jobs::map_of(&self.reader),
-            Pairs::Large => {
-                self.copy_to_table()?.inspect(|map| self.pairs = Pairs::Copied(map.clone().into()))
-            }
+            Pairs::Large => match self.copy_to_table() {
+                Err(RestoreError::Source(_)) if fits_in_memory(self.reader.id().length) => {
+                    self.pairs = Pairs::Small;
+                    jobs::map_of(&self.reader)
+                }
+                copied => copied?.inspect(|map| self.pairs = Pairs::Copied(map.clone().into())),
+            },
             Pairs::InTables(tables) => tables::map_on(&self.reader, tables.clone()),
             Pairs::Copied(map) => Ok((**map).clone()),
         };
@@ -98,7 +154,7 @@ impl Snapshot {
         let dir = std::env::temp_dir();
         let tables = TableDir::new(Unnamed, &dir, DiskId([0; 16]), BlockCache::new(CACHE_BYTES));
         let mut spilling = Spilling::new(&tables, self.position().index.0);
-        if let Err(error) = self.reader.content().try_for_each(|chunk| chunk.map(|it| spilling.feed(&it))) {
+        if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
         }
         match spilling.finish(&self.reader) {
@@ -111,7 +167,7 @@ impl Snapshot {
     }
 }
 
-fn verified_tables<F: Fs>(
+fn open_tables<F: Fs>(
     fs: &F,
     dir: &Path,
     disk: Option<DiskId>,
@@ -126,8 +182,22 @@ fn verified_tables<F: Fs>(
             Some(Table::open(fs.open(&path, false).ok()?, &path, &cache).ok()?.disk())
         })
     };
-    let tables = of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16]))).open_cover(snapshot.index.0)?;
-    tables.iter().try_for_each(Table::verify).map(|()| tables)
+    of(disk.or_else(of_a_table).unwrap_or(DiskId([0; 16]))).open_cover(snapshot.index.0)
+}
+
+fn verify(tables: &[Table], progress: &Reporter) -> Result<(), SnapshotError> {
+    let mut report = progress.counting(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
+    let mut unreported = 0;
+    for table in tables {
+        table.verify_with_progress(|bytes| {
+            unreported += bytes;
+            if unreported >= REPORTED_BYTES {
+                report(std::mem::take(&mut unreported));
+            }
+        })?;
+    }
+    report(unreported);
+    Ok(())
 }
 
 /// A table that was intact a moment ago cannot be read.

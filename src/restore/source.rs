@@ -9,7 +9,7 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
-use super::snapshot::{Fits, Snapshot, unread};
+use super::snapshot::{Reading, Snapshot, unread};
 use crate::kv::{self, Limits, Proposal, Span, StateMachine};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
@@ -37,22 +37,22 @@ pub(super) struct SnapshotHeader {
 }
 
 impl<F: Fs> Opened<F> {
-    pub(super) fn new(fs: &F, path: &Path, fits: Fits) -> Result<Self, RestoreError> {
-        match source::identify(fs, path)? {
-            Identified::InPlace(_) => Self::in_place(fs, path, fits),
-            Identified::Received(backup) => Self::received(path, *backup, fits),
+    pub(super) fn new(fs: &F, path: &Path, reading: &Reading) -> Result<Self, RestoreError> {
+        match source::identify(fs, path, &reading.progress)? {
+            Identified::InPlace(_) => Self::in_place(fs, path, reading),
+            Identified::Received(backup) => Self::received(path, *backup, reading),
         }
     }
 
-    fn received(path: &Path, backup: Reader, fits: Fits) -> Result<Self, RestoreError> {
+    fn received(path: &Path, backup: Reader, reading: &Reading) -> Result<Self, RestoreError> {
         let headers =
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
         refuse_later(&backup, path)?;
-        let snapshot = Some(Snapshot::alone(backup, path, fits)?);
+        let snapshot = Some(Snapshot::alone(backup, path, reading)?);
         Ok(Self { path: path.into(), snapshot, headers, log: None, damage: None, outdated: None })
     }
 
-    fn in_place(fs: &F, path: &Path, fits: Fits) -> Result<Self, RestoreError> {
+    fn in_place(fs: &F, path: &Path, reading: &Reading) -> Result<Self, RestoreError> {
         let unread = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
             .list(path)
@@ -63,11 +63,12 @@ impl<F: Fs> Opened<F> {
         let mut damage = log.as_ref().and_then(Salvaged::damage).map(ToString::to_string);
         let mut snapshot = None;
         let open = |file| {
-            let reader = Reader::open_file(fs, file).map_err(RestoreError::Snapshot)?;
+            let reader = Reader::open_file_with_progress(fs, file, reading.progress.verifying())
+                .map_err(RestoreError::Snapshot)?;
             refuse_later(&reader, path)?;
             match &log {
-                Some(log) => Snapshot::in_directory(reader, (fs, path, log.disk()), fits),
-                None => Snapshot::alone(reader, path, fits),
+                Some(log) => Snapshot::in_directory(reader, (fs, path, log.disk()), reading),
+                None => Snapshot::alone(reader, path, reading),
             }
         };
         for file in &files {
@@ -181,33 +182,43 @@ fn refuse_later(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
 
 /// Applies the next entry to the map. Returns the configuration, if the entry is one.
 pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Configuration>, RestoreError> {
-    let position = entry.position;
-    let unknown = |what: String| RestoreError::Entry { index: position.index.0, what };
-    if entry::first_index(entry) != map.applied().index.next() {
-        return Err(unknown(format!("it does not follow entry {}", map.applied())));
+    for (position, proposal) in proposals(map, entry)? {
+        map.apply(position, proposal).map_err(unread)?;
     }
-    match entry::kind(&entry.payload).map_err(|error| unknown(error.to_string()))? {
-        Kind::NoOp | Kind::Bootstrap => map.skip(position),
-        Kind::Configuration => {
-            map.skip(position);
-            return Configuration::decode(&entry.payload)
-                .map(Some)
-                .map_err(|error| unknown(error.to_string()));
-        }
+    if map.applied() != entry.position {
+        map.skip(entry.position);
+    }
+    let is_configuration = matches!(entry::kind(&entry.payload), Ok(Kind::Configuration));
+    is_configuration
+        .then(|| Configuration::decode(&entry.payload))
+        .transpose()
+        .map_err(|it| unknown(entry, it))
+}
+
+/// The proposals in the map's next entry. Raft's own entries have none.
+pub(super) fn proposals(
+    map: &StateMachine,
+    entry: &Entry,
+) -> Result<Vec<(Position, Proposal)>, RestoreError> {
+    if entry::first_index(entry) != map.applied().index.next() {
+        return Err(unknown(entry, format!("it does not follow entry {}", map.applied())));
+    }
+    Ok(match entry::kind(&entry.payload).map_err(|error| unknown(entry, error))? {
+        Kind::NoOp | Kind::Bootstrap | Kind::Configuration => Vec::new(),
         Kind::Command => {
-            let body = entry.payload.get(1..).unwrap_or_default();
-            let proposal = Proposal::decode(body, map.limits());
-            map.apply(position, proposal.map_err(|error| unknown(error.to_string()))?).map_err(unread)?;
+            let proposal = Proposal::decode(entry.payload.get(1..).unwrap_or_default(), map.limits());
+            vec![(entry.position, proposal.map_err(|error| unknown(entry, error))?)]
         }
         Kind::Span => {
             let (count, body) = entry::span_body(&entry.payload);
-            let span = Span::decode(count, body).map_err(|error| unknown(error.to_string()))?;
-            for (position, proposal) in entry::positions(entry).zip(span.proposals()) {
-                map.apply(position, proposal).map_err(unread)?;
-            }
+            let span = Span::decode(count, body).map_err(|error| unknown(entry, error))?;
+            entry::positions(entry).zip(span.proposals()).collect()
         }
-    }
-    Ok(None)
+    })
+}
+
+fn unknown(entry: &Entry, what: impl ToString) -> RestoreError {
+    RestoreError::Entry { index: entry.position.index.0, what: what.to_string() }
 }
 
 /// Orders last entries as an election does: by term, and within a term by index (Raft paper 5.4.1).

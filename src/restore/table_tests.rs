@@ -130,15 +130,47 @@ fn tables_are_read_without_the_log_but_a_snapshot_file_not_without_its_directory
     assert_eq!(look(&[dir]).unwrap().0.map.digest().unwrap(), maps()[&ENDS[2]].digest().unwrap());
 }
 
+fn look_as_large(sources: &[PathBuf], progress: Reporter) -> Found {
+    Found(
+        recovered::gather(&OsFs, sources, &Reading { is_loaded: |_| false, ..Reading::new(progress) })
+            .unwrap(),
+        OsFs,
+    )
+}
+
 #[test]
-fn a_backup_that_does_not_fit_in_memory_is_copied_to_a_table_and_a_log_continues_it() {
+fn a_large_backup_is_copied_to_a_table_if_a_log_continues_it() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
-    let (dir, backup) = (member(temp.path(), 1), backup(temp.path(), &maps[&140]));
-    for (sources, index) in [(vec![backup.clone()], 140), (vec![backup, dir], LAST)] {
-        let left = recovered::gather(&OsFs, &sources, |_| false).unwrap();
-        assert_eq!(left.map.tables().iter().map(|table| table.name().through).collect::<Vec<_>>(), [140]);
-        assert_eq!(left.map.digest().unwrap(), maps[&index].digest().unwrap());
-    }
+    let sources = [backup(temp.path(), &maps[&140]), member(temp.path(), 1)];
+    let map = look_as_large(&sources, Reporter::default()).0.map;
+    assert_eq!(map.tables().iter().map(|table| table.name().through).collect::<Vec<_>>(), [140]);
+    assert_eq!(map.digest().unwrap(), maps[&LAST].digest().unwrap());
+}
+
+#[test]
+fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
+    let (mut map, temp) = (maps()[&140].clone(), tempfile::tempdir().unwrap());
+    let (sources, new) = ([backup(temp.path(), &map)], temp.path().join("new"));
+    let (sender, reports) = std::sync::mpsc::channel();
+    let found = look_as_large(&sources, Reporter::to(move |progress| sender.send(progress).unwrap()));
+    assert!(!found.0.map.has_tables() && found.pairs() == 40);
+    let mut keys = Vec::new();
+    let take = |item: Exported<'_>| match item {
+        Exported::Pair(pair, _) => {
+            keys.push(pair.key.to_vec());
+            Ok(())
+        }
+        _ => Err(()),
+    };
+    assert_eq!((found.for_each(&[], take).unwrap(), keys.len()), (Ok(()), 40));
+
+    found.restore_alone(&new, AcceptLostWrites).unwrap();
+    let restored = look(&[new]).unwrap().0.map;
+    map.pass_to(restored.applied());
+    assert_eq!(restored.digest().unwrap(), map.digest().unwrap());
+    let complete = reports.try_iter().filter(|it| Some(it.done_bytes) == it.total_bytes).map(|it| it.step);
+    assert_eq!(Vec::from_iter(complete), [Step::Verifying, Step::Reading, Step::Writing]);
+    assert_eq!(look_as_large(&sources, Reporter::default()).scan(&all()).unwrap(), map.scan(&all()).unwrap());
 }
 
 #[test]

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::OpenOptions;
+use raftmap::backup::Step;
 use raftmap::blocking::Map;
 use raftmap::storage::os::OsFs;
 use serde_json::{Value, json};
@@ -29,7 +30,12 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     map.put_many((0..500).map(|number| (format!("key/{number:03}"), "v".repeat(1_500)))).unwrap();
     map.compact().unwrap();
     map.delete("key/007").unwrap();
-    assert_eq!(map.backup(folder.path().join("backup")).unwrap().pairs, 500);
+    let (sender, reports) = std::sync::mpsc::channel();
+    let backup =
+        map.backup_with_progress(folder.path().join("backup"), move |it| sender.send(it.step).unwrap());
+    let mut steps = Vec::from_iter(reports.try_iter());
+    steps.dedup();
+    assert_eq!((backup.unwrap().pairs, steps), (500, vec![Step::Receiving, Step::Verifying, Step::Reading]));
     map.close().unwrap();
 
     let verified = run("log verify --dir map --json").code(0).json();
@@ -63,6 +69,10 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     assert_eq!(run("log verify --dir map --json").code(1).json()["path"], table);
     let ended = run("export --from map");
     assert!(ended.code != Some(0) && ended.stdout.is_empty(), "{ended:?}");
+    let ended = run("export --from map --skip-damaged").code(1);
+    let rest = lines(&ended.stdout);
+    assert!(ended.stderr.contains("may have left out the keys from \""), "{}", ended.stderr);
+    assert!((490..500).contains(&rest.len()) && rest.ends_with(&exported[10..500]), "{}", rest.len());
 
     let count = files(&dir, "table-").len();
     raftmap::storage::set_aside(&OsFs, &dir).unwrap();

@@ -2,7 +2,7 @@
 //! whole before any of it is sent, and a slow pipe holds up no member.
 
 use std::fs::{File, Permissions};
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal, Seek, Write};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
@@ -50,13 +50,17 @@ impl Spool {
     /// Writes the file to standard output. Unlike for other output, a reader that leaves early is an error.
     pub(crate) async fn send(self) -> Result<(), Failure> {
         let mut file = File::open(&self.path).map_err(|error| no_room(&error))?;
+        // A duplicate shares the file's position.
+        let (sent, length) = (file.try_clone().ok(), file.metadata().ok().map(|file| file.len()));
+        let position = || sent.as_ref().and_then(|mut file| file.stream_position().ok()).unwrap_or(0);
         // From here on even SIGKILL leaves nothing behind.
         drop(self.dir);
         let copy = move || {
             let mut out = output::stdout();
             io::copy(&mut file, &mut out).and_then(|_| out.flush())
         };
-        progress::blocking("writing the backup", copy).await.map_err(|error| {
+        let doing = || progress::amount("writing the backup", position(), length);
+        progress::blocking(doing, copy).await.map_err(|error| {
             Failure::new(
                 Exit::Storage,
                 format!("the backup on standard output is incomplete, discard it: {error}"),

@@ -1,7 +1,6 @@
 //! `raftmap backup`: copies a running cluster's map into one file, or verifies such a file.
 
 use std::path::PathBuf;
-use std::sync::atomic::{AtomicU64, Ordering};
 
 use raftmap::backup::{self, Backup, BackupError};
 use raftmap::errors::SourceError;
@@ -12,7 +11,7 @@ use crate::cli::args::size;
 use crate::cli::args::spool::{Spool, is_pipe, source};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress;
+use crate::cli::terminal::progress::{self, Steps};
 
 const HELP: &str = "\
 The backup is a snapshot at one log index, and holds every write acknowledged before the command started. The file is renamed \
@@ -58,25 +57,23 @@ impl Args {
 
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let spool = args.out.as_deref().filter(|out| is_pipe(out)).map(|_| Spool::for_output()).transpose()?;
+    let steps = Steps::default();
+    let reporter = steps.reporter();
     let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
         (Some(out), _) => {
-            let (here, cluster) = (AtomicU64::new(0), args.cluster);
+            let cluster = args.cluster;
             let (servers, options) = (cluster.addresses().await?, cluster.options());
-            let has_come = |bytes| here.store(bytes, Ordering::Relaxed);
-            let doing = async || match here.load(Ordering::Relaxed) {
-                0 => "waiting for a member to send a snapshot".into(),
-                bytes => format!("{} received", size::show(bytes)),
-            };
+            let doing = async || steps.words("waiting for a member to send a snapshot");
             progress::during(
-                backup::create_with_id(&servers, &options, cluster.timeout, &out, has_come),
+                backup::create_with_id(&servers, &options, cluster.timeout, &out, reporter),
                 doing,
             )
             .await
         }
         (None, Some(file)) => {
             let file = source(file);
-            let check = move || backup::check(&file).map(|backup| (backup, backup.cluster_id));
-            progress::blocking("checking the backup", check).await
+            let check = move || backup::check_with_progress(&file, reporter).map(|it| (it, it.cluster_id));
+            steps.blocking("checking the backup", check).await
         }
         (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
     };

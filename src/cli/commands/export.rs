@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 
-use raftmap::backup::Checked;
+use raftmap::backup::{self as library, Checked};
 use raftmap::lines::pairs;
-use raftmap::restore::{self, Found};
+use raftmap::restore::{self, Exported, Found, RestoreError};
 use raftmap::storage::fs::Fs;
 use raftmap::storage::os::OsFs;
+use raftmap::storage::snapshot::SnapshotError;
 use raftmap::{Clerk, Page, Pair, Scan, WithTtl};
 use serde_json::Value;
 
@@ -14,9 +15,9 @@ use super::backup;
 use super::calls::{Cluster, cut_short};
 use crate::cli::args::size;
 use crate::cli::args::spool;
-use crate::cli::exit::{Exit, Failure, Outcome};
-use crate::cli::terminal::output::{List, ListStyle};
-use crate::cli::terminal::progress::{self, Progress};
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::{self, List, ListStyle};
+use crate::cli::terminal::progress::{Progress, Steps};
 use crate::cli::terminal::stderr::Live;
 
 const HELP: &str = "\
@@ -26,6 +27,9 @@ as complete: it holds everything written up to log index I, so before the comman
 
 A cluster is read page by page, so its export is not a point-in-time snapshot. The export of a backup is one. So is that of a \
 stopped node's data directory, up to its last entry, which may be behind the cluster's or not yet committed.
+
+With --skip-damaged, a directory whose tables have damaged blocks gives every pair that is still certain: never an older value, or a \
+deleted key. The keys that may be left out are named on standard error. The last line is then missing, and the exit code is 1.
 
 Exit codes: 0 all pairs were read, 1 the source is damaged or no backup, 4 the servers failed part way, and the last line is \
 missing, 5 the source cannot be read.
@@ -41,6 +45,9 @@ pub(crate) struct Args {
     /// Export this backup (also gzipped, a pipe or `-`) or stopped node's data directory instead, without contacting a server
     #[arg(long, value_name = "SOURCE")]
     from: Option<PathBuf>,
+    /// Leave out the keys of damaged blocks in a data directory's tables, and name them
+    #[arg(long, requires = "from")]
+    skip_damaged: bool,
     /// Export only the keys with this prefix
     #[arg(long)]
     prefix: Option<std::ffi::OsString>,
@@ -54,13 +61,43 @@ enum Source {
     Directory(Box<Found>),
 }
 
+/// What a source gives.
+enum Item {
+    /// The line of a pair, and the bytes of its key and its value.
+    Line(Value, usize),
+    /// A pair without the prefix.
+    Passed,
+    /// Keys that may be left out, in words.
+    Lost(String),
+}
+
 impl Source {
     /// Reads a backup or a data directory. An export claims to be complete, so a damaged directory gives none.
-    fn read(path: PathBuf) -> Result<Self, Failure> {
+    fn read(
+        path: PathBuf,
+        skip_damaged: bool,
+        progress: impl Fn(library::Progress) + Send + Sync + 'static,
+    ) -> Result<Self, Failure> {
         if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
-            return Checked::open(&path).map(|checked| Self::Backup(checked.into())).map_err(backup::refused);
+            return Checked::open(&path, progress)
+                .map(|checked| Self::Backup(checked.into()))
+                .map_err(backup::refused);
         }
-        let found = restore::look(&[path]).map_err(super::restore::refused)?;
+        let found = match skip_damaged {
+            true => restore::look_past_damage(&path, progress),
+            false => restore::look_with_progress(std::slice::from_ref(&path), progress),
+        };
+        let found = found.map_err(|error| match error {
+            RestoreError::NoBeginning if !skip_damaged => super::restore::refused(error)
+                .and("if a table has a damaged block, --skip-damaged exports the other keys"),
+            RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
+                if skip_damaged =>
+            {
+                Failure::new(Exit::No, chain(&error))
+                    .and("a later entry of the log clears a range, and its outcome is unknown: use a backup")
+            }
+            error => super::restore::refused(error),
+        })?;
         match found.sources().iter().find_map(|source| source.damage.as_ref()) {
             Some(damage) => Err(Failure::new(Exit::No, damage).and(
                 "keep the directory; raftmap restore copies what is intact, and the copy can be exported",
@@ -79,43 +116,47 @@ impl Source {
         }
     }
 
-    /// Passes the line of each pair with this prefix to `print`, with the bytes of its key and its value.
+    /// Passes what the source has under this prefix to `take`.
     async fn export(
         &self,
         prefix: &[u8],
-        mut print: impl FnMut(Value, usize) -> Result<(), Failure>,
+        mut take: impl FnMut(Item) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
-        let mut print_pair = |key: &[u8], value: &[u8], version, ttl| {
-            print(pairs::pair(key, value, version, ttl), key.len() + value.len())
+        let line = |key: &[u8], value: &[u8], version, ttl| {
+            Item::Line(pairs::pair(key, value, version, ttl), key.len() + value.len())
         };
-        let mut rest = Some(Scan::prefix(prefix));
         match self {
             Self::Cluster(clerk) => {
+                let mut rest = Some(Scan::prefix(prefix));
                 while let Some(scan) = rest {
                     let failed = |error| cut_short(error, scan.after.as_deref());
                     let page = clerk.scan(scan.clone()).await.map_err(failed)?;
                     let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
                     for line in lines_of(clerk, &page).await.map_err(failed)? {
-                        print(line, std::mem::take(&mut bytes))?;
+                        take(Item::Line(line, std::mem::take(&mut bytes)))?;
                     }
                     rest = scan.next(&page);
                 }
             }
             Self::Backup(checked) => checked
                 .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
-                    true => print_pair(pair.key, pair.value, pair.version, ttl),
-                    false => Ok(()),
+                    true => take(line(pair.key, pair.value, pair.version, ttl)),
+                    false => take(Item::Passed),
                 })
                 .map_err(backup::refused)??,
-            Self::Directory(found) => {
-                while let Some(scan) = rest {
-                    let page = found.scan(&scan).map_err(super::restore::refused)?;
-                    for Pair { key, value, version } in &page.pairs {
-                        print_pair(key, value, *version, found.ttl(key))?;
-                    }
-                    rest = scan.next(&page);
-                }
-            }
+            Self::Directory(found) => found
+                .for_each(prefix, |exported| {
+                    take(match exported {
+                        Exported::Pair(pair, ttl) => line(pair.key, pair.value, pair.version, ttl),
+                        Exported::LostKey(key) => Item::Lost(format!("the key \"{}\"", key.escape_ascii())),
+                        Exported::LostKeys(from, below) => Item::Lost(format!(
+                            "the keys from \"{}\" to before \"{}\"",
+                            from.escape_ascii(),
+                            below.escape_ascii()
+                        )),
+                    })
+                })
+                .map_err(super::restore::refused)??,
         }
         Ok(())
     }
@@ -143,21 +184,38 @@ pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Res
 pub(crate) async fn run(args: Args) -> Outcome {
     let source = match args.from {
         Some(from) => {
-            progress::blocking("reading the source", move || Source::read(spool::source(from))).await?
+            let steps = Steps::default();
+            let reporter = steps.reporter();
+            let read = move || Source::read(spool::source(from), args.skip_damaged, reporter);
+            steps.blocking("reading the source", read).await?
         }
         None => Source::Cluster(args.cluster.connect()?),
     };
     let mut list = List::new(ListStyle::JsonLines, "pairs");
     let index = source.index().await?;
     let mut progress = Progress::new(Live::unless_printing());
-    let (mut count, mut bytes) = (0, 0);
-    let print = |line, length: usize| {
-        (count, bytes) = (count + 1, bytes + length as u64);
-        list.push(String::new, || line)?;
+    let (mut count, mut bytes, mut losses) = (0, 0, 0);
+    let take = |item| {
+        match item {
+            Item::Line(line, length) => {
+                (count, bytes) = (count + 1, bytes + length as u64);
+                list.push(String::new, || line)?;
+            }
+            Item::Passed => {}
+            Item::Lost(keys) => {
+                losses += 1;
+                output::note(&format!("raftmap: damage may have left out {keys}"));
+            }
+        }
         progress.tell(|| format!("{count} pairs, {}", size::show(bytes)));
         Ok(())
     };
-    if let Err(failure) = source.export(args.prefix.unwrap_or_default().as_encoded_bytes(), print).await {
+    let exported = source.export(args.prefix.unwrap_or_default().as_encoded_bytes(), take).await;
+    let incomplete = (losses > 0).then(|| {
+        Failure::new(Exit::No, format!("the export has {count} pairs, and is incomplete"))
+            .and("import it with --partial, and take the keys named above from a backup")
+    });
+    if let Some(failure) = exported.err().or(incomplete) {
         list.break_off();
         return Err(failure);
     }

@@ -14,7 +14,7 @@ use crate::cli::args::members::parse_server;
 use crate::cli::args::spool::{self, is_pipe};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress;
+use crate::cli::terminal::progress::Steps;
 
 const HELP: &str = "\
 For a cluster that has permanently lost its quorum. If a quorum can still be started, start it instead: nothing is lost then, \
@@ -75,7 +75,10 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
             "raftmap: {folder} holds a quarantined log and is not a source: add it to --from"
         ));
     }
-    let found = progress::blocking("reading the sources", move || restore::look(&args.from))
+    let steps = Steps::default();
+    let reporter = steps.reporter();
+    let found = steps
+        .blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
         .await
         .map_err(refused)?;
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
@@ -96,9 +99,8 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     let (mut fields, losses) = (details(&found, &unlisted), losses(&found));
     let owner = Owner::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
-    let restored = progress::blocking(&doing, move || found.restore(&options, AcceptLostWrites))
-        .await
-        .map_err(refused)?;
+    let restored =
+        steps.blocking(&doing, move || found.restore(&options, AcceptLostWrites)).await.map_err(refused)?;
     owner.iter().for_each(|owner| hand_over(owner, &args.dir));
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
     let words = || {

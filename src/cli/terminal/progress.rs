@@ -1,10 +1,14 @@
 //! Progress of slow commands on stderr: one line updated in place on a terminal, otherwise a new line every ten seconds.
 
 use std::convert::Infallible;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
+
+use raftmap::backup;
 
 use super::output;
 use super::stderr::Live;
+use crate::cli::args::size;
 
 /// Delay before the first report, and the update interval on a terminal.
 const INTERVAL: Duration = Duration::from_secs(1);
@@ -56,11 +60,45 @@ pub(in crate::cli) async fn during<T>(work: impl Future<Output = T>, doing: impl
 
 /// Like [`during`], for blocking work.
 pub(in crate::cli) async fn blocking<T: Send + 'static>(
-    doing: &str,
+    doing: impl Fn() -> String,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let done = during(tokio::task::spawn_blocking(work), async || doing.to_owned()).await;
+    let done = during(tokio::task::spawn_blocking(work), async || doing()).await;
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
+}
+
+/// The latest progress that the library has reported of a backup, a check or a restore.
+#[derive(Clone, Default)]
+pub(in crate::cli) struct Steps(Arc<Mutex<Option<backup::Progress>>>);
+
+impl Steps {
+    /// The function for the library to call.
+    pub(in crate::cli) fn reporter(&self) -> impl Fn(backup::Progress) + Send + Sync + use<> {
+        let latest = self.0.clone();
+        move |progress| *latest.lock().unwrap_or_else(PoisonError::into_inner) = Some(progress)
+    }
+
+    /// The current step, or `at_first` before there is one.
+    pub(in crate::cli) fn words(&self, at_first: &str) -> String {
+        let latest = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        latest.map_or(at_first.into(), |it| amount(&it.step.to_string(), it.done_bytes, it.total_bytes))
+    }
+
+    /// Like [`blocking`], for work that reports its steps here.
+    pub(in crate::cli) async fn blocking<T: Send + 'static>(
+        &self,
+        at_first: &str,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> T {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        blocking(|| self.words(at_first), work).await
+    }
+}
+
+/// An activity with its bytes.
+pub(in crate::cli) fn amount(doing: &str, done: u64, total: Option<u64>) -> String {
+    let of = total.map(|total| format!(" of {}", size::show(total))).unwrap_or_default();
+    format!("{doing}: {}{of}", size::show(done))
 }
 
 async fn tell(doing: impl AsyncFn() -> String) -> Infallible {

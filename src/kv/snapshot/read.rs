@@ -96,6 +96,11 @@ pub(crate) struct Outline {
 }
 
 impl Outline {
+    /// A map with the content's counts, sessions and TTLs, in which no lookup finds a pair.
+    pub(crate) fn into_map(self) -> StateMachine {
+        self.map
+    }
+
     pub(crate) fn pairs(&self) -> u64 {
         self.map.len() as u64
     }

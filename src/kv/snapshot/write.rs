@@ -66,10 +66,16 @@ impl Image {
 
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
     pub fn into_chunks(self) -> Chunks {
-        let mut start = vec![self.machine.version];
-        Head::of(&self.machine).put(self.machine.version, &mut start);
+        let start = self.head();
         let scan = self.has_tables().then(|| (Box::new(self.machine.pairs.blocking()), Scan::prefix("")));
         Chunks { scan, ..Chunks::new(start, self.machine) }
+    }
+
+    /// The start of that content: its version and its head, whose length depends on the version alone.
+    pub(crate) fn head(&self) -> Vec<u8> {
+        let mut start = vec![self.machine.version];
+        Head::of(&self.machine).put(self.machine.version, &mut start);
+        start
     }
 
     /// The content of a snapshot whose pairs are in tables.

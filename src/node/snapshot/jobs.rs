@@ -21,7 +21,7 @@ use super::load::Building;
 use super::pace::{Pace, PauseRequest};
 use super::send::Sending;
 use super::tables;
-use crate::kv::{Chunks, Image, RestoreError, StateMachine};
+use crate::kv::{Image, RestoreError, StateMachine};
 use crate::node::format;
 use crate::node::io::inbox::{Inbox, Lane};
 use crate::node::io::state_files::StateFiles;
@@ -313,10 +313,11 @@ pub fn write_own<F: Fs>(
     report(written(write_chunks(target, (position, configuration), chunks, wrote)));
 }
 
-fn write_chunks<F: Fs>(
+/// As [`write`], for any content at this position. Calls `wrote` with the length of each chunk.
+pub(crate) fn write_chunks<F: Fs>(
     Target { fs, dir, cluster, guard }: Target<'_, F>,
     (position, configuration): (Position, &Configuration),
-    chunks: Chunks,
+    chunks: impl Iterator<Item = Result<impl AsRef<[u8]>, impl Into<SnapshotError>>>,
     mut wrote: impl FnMut(usize),
 ) -> Result<SnapshotId, SnapshotError> {
     let header = Header { position, cluster, membership: configuration.membership() };
@@ -330,9 +331,9 @@ fn write_chunks<F: Fs>(
         writer = writer.guarded(guard.clone());
     }
     for chunk in chunks {
-        let chunk = chunk?;
-        writer.write(&chunk)?;
-        wrote(chunk.len());
+        let chunk = chunk.map_err(Into::into)?;
+        writer.write(chunk.as_ref())?;
+        wrote(chunk.as_ref().len());
     }
     writer.publish()
 }

@@ -68,7 +68,31 @@ impl Reader {
     /// # Errors
     /// As [`verify`].
     pub fn of_file(file: impl File, path: &Path) -> Result<Self, SnapshotError> {
-        let checked = check(&file, path)?;
+        Self::of_file_with_progress(file, path, |_, _| {})
+    }
+
+    /// As [`Reader::open_file`]. `progress` gets the bytes that are verified, and those of the file.
+    ///
+    /// # Errors
+    /// As [`verify`].
+    pub fn open_file_with_progress<F: Fs>(
+        fs: &F,
+        path: &Path,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<Self, SnapshotError> {
+        Self::of_file_with_progress(open(fs, path)?, path, progress)
+    }
+
+    /// As [`Reader::of_file`], with the progress of [`Reader::open_file_with_progress`].
+    ///
+    /// # Errors
+    /// As [`verify`].
+    pub fn of_file_with_progress(
+        file: impl File,
+        path: &Path,
+        progress: impl FnMut(u64, u64),
+    ) -> Result<Self, SnapshotError> {
+        let checked = Check::new(path).finish_with_progress(&file, progress)?;
         Self::map(path.to_path_buf(), file, checked)
     }
 
@@ -293,9 +317,18 @@ impl Check {
 
     /// Verifies the rest of a complete file.
     pub(super) fn finish(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
+        self.finish_with_progress(file, |_, _| {})
+    }
+
+    fn finish_with_progress(
+        &mut self,
+        file: &impl File,
+        mut progress: impl FnMut(u64, u64),
+    ) -> Result<Checked, SnapshotError> {
         let checked = self.ends(file)?;
         while self.next < checked.layout.chunks {
             self.chunk(file, &checked.layout)?;
+            progress(self.digest.count() + TRAILER as u64, checked.id.length);
         }
         if *self.digest.finalize().as_bytes() != checked.id.digest {
             let end = checked.id.length - TRAILER as u64;

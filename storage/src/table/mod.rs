@@ -16,6 +16,7 @@
 //! | `buffers`   | the memory of its blocks                                           |
 //! | `removed`   | [`RemovedRange`]: notes that let a scan jump over removed pairs    |
 //! | `scrub`     | [`Table::scrub`]: checks a range of the file, past all caches      |
+//! | `salvage`   | [`Remnants`]: what a damaged table still has                       |
 //! | `merge`     | the newest record of each key in several tables                    |
 //! | `name`      | [`TableName`], and which tables make up a snapshot                 |
 //! | `directory` | [`TableDir`]: opens, creates, merges and unlinks in the safe order |
@@ -32,6 +33,7 @@ mod name;
 mod read;
 mod removed;
 mod scrub;
+mod salvage;
 #[cfg(test)]
 mod tests;
 mod write;
@@ -44,6 +46,7 @@ pub use self::merge::{Changes, Records, Tombstones};
 pub use self::name::{TableName, cover};
 pub use self::read::{Found, Table};
 pub use self::removed::RemovedRange;
+pub use self::salvage::{Remnant, Remnants, successor};
 pub use self::write::Writer;
 use crate::snapshot::SnapshotError;
 

@@ -210,6 +210,14 @@ impl Table {
     /// # Errors
     /// The first damage, or a failed read.
     pub fn verify(&self) -> Result<(), SnapshotError> {
+        self.verify_with_progress(drop)
+    }
+
+    /// As [`verify`](Self::verify). `verified` gets each record's share of the [`record_bytes`](Self::record_bytes).
+    ///
+    /// # Errors
+    /// As [`verify`](Self::verify).
+    pub fn verify_with_progress(&self, mut verified: impl FnMut(usize)) -> Result<(), SnapshotError> {
         let (TableName { after, through }, damaged) = (self.name(), |what| self.damaged(self.0.length, what));
         for part in [Part::Pairs, Part::Tombstones] {
             let (mut records, mut bytes, mut last) = (0, 0, Vec::new());
@@ -221,6 +229,7 @@ impl Table {
                     return Err(damaged("a record is out of order, or of another range of the log").into());
                 }
                 (records, bytes) = (records + 1, bytes + (record.key.len() + record.value.len()) as u64);
+                verified(record.key.len() + record.value.len() + RECORD_OVERHEAD as usize);
                 record.key.clone_into(&mut last);
                 cursor.step()?;
             }

@@ -1,0 +1,62 @@
+//! A large snapshot that no log entry follows. Its pairs go from its file straight to the restored directory, through neither
+//! memory nor a temporary table.
+
+use std::sync::{Mutex, PoisonError};
+
+use bytes::Bytes;
+use raftmap_storage::snapshot::{Reader, SnapshotError};
+use raftmap_storage::table::Record;
+
+use super::RestoreError;
+use super::snapshot::Snapshot;
+use crate::kv::{Restore, StateMachine};
+
+pub(super) struct InFile {
+    reader: Reader,
+    snapshot: Mutex<Snapshot>,
+}
+
+impl InFile {
+    pub(super) fn new(snapshot: Snapshot) -> Self {
+        Self { reader: snapshot.reader.clone(), snapshot: snapshot.into() }
+    }
+
+    /// A map that can be scanned. The first call copies the pairs to a table.
+    pub(super) fn map(&self) -> Result<StateMachine, RestoreError> {
+        self.snapshot.lock().unwrap_or_else(PoisonError::into_inner).map()?.ok_or(RestoreError::NoBeginning)
+    }
+
+    /// The content with the head of `outline`, which is this snapshot's map without its pairs, at any position.
+    pub(super) fn content(
+        &self,
+        outline: &StateMachine,
+    ) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
+        let head = Bytes::from(outline.image().head());
+        // The first chunk holds the whole head.
+        let mut replaced = head.len();
+        let rest = self.reader.content().map(move |chunk| Ok(chunk?.slice(std::mem::take(&mut replaced)..)));
+        std::iter::once(Ok(head)).chain(rest)
+    }
+
+    pub(super) fn content_bytes(&self) -> u64 {
+        self.reader.content_len()
+    }
+
+    /// Passes each pair to `visit`, until that fails with the inner error.
+    pub(super) fn for_each<E>(
+        &self,
+        mut visit: impl FnMut(Record<'_>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, RestoreError> {
+        let (mut restore, mut visited, mut chunks) = (Restore::for_tables(), Ok(()), self.reader.content());
+        while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
+            let pass = |pair: Record<'_>| {
+                if visited.is_ok() {
+                    visited = visit(pair);
+                }
+            };
+            let fed = restore.feed_passing(&chunk.map_err(RestoreError::Snapshot)?, pass);
+            fed.map_err(|_| RestoreError::NoBeginning)?;
+        }
+        Ok(visited)
+    }
+}

@@ -1,0 +1,279 @@
+//! The pairs of a map whose tables have damaged blocks. A key is left out whenever its state is not certain, so none has an older
+//! value, and none that was deleted returns.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::table::{Part, Record, Remnant, TableError, successor};
+use raftmap_storage::types::Entry;
+
+use super::export::Exported;
+use super::snapshot::unread;
+use super::{RestoreError, source};
+use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, Step};
+
+/// A replay that goes on once an entry has needed a damaged block. The outcome of that entry is unknown, and so is that of each
+/// later one, which may depend on it.
+#[derive(Default)]
+pub(super) struct PastDamage {
+    /// Why the first such entry failed.
+    damage: Option<SnapshotError>,
+    /// The keys that they may change.
+    uncertain: BTreeSet<Bytes>,
+    /// The highest log time among them.
+    log_time: LogTime,
+}
+
+impl PastDamage {
+    /// Applies the next entry, or notes its keys and passes over it.
+    pub(super) fn execute(&mut self, map: &mut StateMachine, entry: &Entry) -> Result<(), RestoreError> {
+        if self.damage.is_none() {
+            let mut after = map.clone();
+            match source::apply(&mut after, entry) {
+                Err(RestoreError::Snapshot(
+                    damage @ (SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. }),
+                )) => self.damage = Some(damage),
+                applied => return applied.map(|_| *map = after),
+            }
+        }
+        for (position, Proposal { at, request }) in source::proposals(map, entry)? {
+            self.log_time = self.log_time.max(at);
+            let keys = keys_of(&request, position.index.0);
+            let Some(keys) = keys else {
+                return self.damage.take().map_or(Ok(()), |damage| Err(RestoreError::Snapshot(damage)));
+            };
+            self.uncertain.extend(keys);
+        }
+        map.pass_to(entry.position);
+        Ok(())
+    }
+
+    /// Passes the pairs of `map`, and the keys that are left out, to `visit`.
+    pub(super) fn for_each<E>(
+        &self,
+        map: &StateMachine,
+        mut visit: impl FnMut(Exported<'_>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, RestoreError> {
+        if let Err(error) = self.uncertain.iter().try_for_each(|key| visit(Exported::LostKey(key))) {
+            return Ok(Err(error));
+        }
+        let mut map = map.clone();
+        map.freeze();
+        let mut inputs = inputs(&map).map_err(unread)?;
+        let mut last: Option<Bytes> = None;
+        while let Some(at) =
+            (0..inputs.len()).filter_map(|at| Some((inputs[at].rank()?, at))).min().map(|(_, at)| at)
+        {
+            let (part, age) = (inputs[at].part, inputs[at].age);
+            let visited = match inputs[at].advance().map_err(unread)? {
+                Some(Remnant::Lost { from, below }) => {
+                    let is_one = below == successor(&from);
+                    let lost =
+                        if is_one { Exported::LostKey(&from) } else { Exported::LostKeys(&from, &below) };
+                    let visited = visit(lost);
+                    inputs[at].lost_below = below;
+                    visited
+                }
+                Some(Remnant::Record { key, value, version }) => {
+                    let is_newest = last.replace(key.clone()).is_none_or(|last| last != key);
+                    let is_in_doubt = self.uncertain.contains(&key)
+                        || inputs.iter().any(|newer| newer.age < age && key < newer.lost_below);
+                    let ttl = map.ttl(&key);
+                    let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
+                    let has_expired =
+                        self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
+                    match is_newest && part == Part::Pairs && !is_in_doubt && !has_expired {
+                        true => {
+                            visit(Exported::Pair(Record { part, key: &key, value: &value, version }, ttl))
+                        }
+                        false => Ok(()),
+                    }
+                }
+                None => Ok(()),
+            };
+            if visited.is_err() {
+                return Ok(visited);
+            }
+        }
+        Ok(Ok(()))
+    }
+}
+
+/// The keys that a request at this log index may change. `None`: it clears a range.
+fn keys_of(request: &Request, index: u64) -> Option<Vec<Bytes>> {
+    match request {
+        Request::Open { .. } | Request::Close { .. } | Request::Tick => Some(Vec::new()),
+        Request::Write { write, .. } => {
+            let (Command::Put { key, .. }
+            | Command::Append { key, .. }
+            | Command::Delete { key }
+            | Command::CompareAndPut { key, .. }) = &write.command;
+            Some(vec![key.clone()])
+        }
+        Request::Transact { transact, .. } => {
+            let mut keys = transact.transaction.pushed_keys(index);
+            for step in transact.transaction.parts().1 {
+                match step {
+                    Step::Put { key, .. }
+                    | Step::Append { key, .. }
+                    | Step::Delete { key }
+                    | Step::Add { key, .. }
+                    | Step::Replace { key, .. }
+                    | Step::Touch { key, .. } => keys.push(key.clone()),
+                    Step::Insert { .. } => {}
+                    Step::Clear { .. } => return None,
+                }
+            }
+            Some(keys)
+        }
+    }
+}
+
+type Rest<'a> = Box<dyn Iterator<Item = Result<Remnant, TableError>> + 'a>;
+
+/// One part of one layer.
+struct Input<'a> {
+    part: Part,
+    /// 0 for the newest layer.
+    age: usize,
+    first: Option<Remnant>,
+    rest: Rest<'a>,
+    /// The end of the last range that it has lost.
+    lost_below: Bytes,
+}
+
+impl Input<'_> {
+    /// The lowest key comes first. Of equal keys a loss does, and then the newest record.
+    fn rank(&self) -> Option<(&Bytes, bool, usize)> {
+        Some(match self.first.as_ref()? {
+            Remnant::Lost { from, .. } => (from, false, self.age),
+            Remnant::Record { key, .. } => (key, true, self.age),
+        })
+    }
+
+    fn advance(&mut self) -> Result<Option<Remnant>, TableError> {
+        Ok(std::mem::replace(&mut self.first, self.rest.next().transpose()?))
+    }
+}
+
+/// The inputs of a map whose tree is empty.
+fn inputs(map: &StateMachine) -> Result<Vec<Input<'_>>, TableError> {
+    let mut inputs = Vec::new();
+    for part in [Part::Pairs, Part::Tombstones] {
+        let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());
+        let frozen =
+            frozen.filter(move |record| record.part == part).map(|Record { key, value, version, .. }| {
+                Ok(Remnant::Record {
+                    key: Bytes::copy_from_slice(key),
+                    value: Bytes::copy_from_slice(value),
+                    version,
+                })
+            });
+        let tables = map.tables().iter().rev().map(|table| Box::new(table.remnants(part)) as Rest<'_>);
+        for (age, mut rest) in std::iter::once(Box::new(frozen) as Rest<'_>).chain(tables).enumerate() {
+            inputs.push(Input { part, age, first: rest.next().transpose()?, rest, lost_below: Bytes::new() });
+        }
+    }
+    Ok(inputs)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+    use std::fs;
+
+    use raftmap_storage::model::Random;
+    use raftmap_storage::os::OsFs;
+    use raftmap_storage::table::{BlockCache, TableDir};
+    use raftmap_storage::types::{DiskId, Position};
+
+    use super::*;
+    use crate::kv::{Condition, Limits, Owner, RequestId, Restore, Scan, SessionId, Transact, Transaction};
+    use crate::raft::entry;
+
+    /// Where the tables end, and then the log.
+    const ENDS: [u64; 4] = [40, 60, 75, 79];
+
+    fn entry(index: u64, random: &mut Random) -> Entry {
+        let mut key = || [b'k', random.below(30) as u8];
+        let (one, other, value) = (key(), key(), vec![index as u8; [4, 40][index as usize % 2]]);
+        let transaction = match index % 5 {
+            0 | 1 => Transaction::new().put(one, value),
+            2 => Transaction::new().delete(one),
+            3 => Transaction::new().when(Condition::present(other)).append(one, value),
+            _ => Transaction::new().put_for(one, value, std::time::Duration::from_millis(9)),
+        };
+        let (owner, id) =
+            (Owner::default(), RequestId { session: SessionId(1), sequence: index, acked_below: index });
+        let request = match index {
+            1 => Request::Open { owner },
+            _ => Request::Transact { owner, transact: Transact { id, transaction } },
+        };
+        let mut body = Vec::new();
+        Proposal { at: LogTime(index), request }.encode_into(&mut body, &Limits::default()).unwrap();
+        Entry::new(Position::new(index, 1), entry::command(&body))
+    }
+
+    #[test]
+    fn beside_any_damaged_block_each_pair_is_right_or_named_as_lost() {
+        let (temp, mut random) = (tempfile::tempdir().unwrap(), Random::new(1));
+        let dir = TableDir::new(OsFs, temp.path(), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(64);
+        let log = Vec::from_iter((1..=ENDS[3]).map(|index| entry(index, &mut random)));
+        let (mut map, mut snapshot) = (StateMachine::new(Limits::default()), Vec::new());
+        for entry in &log {
+            map = map.blocking();
+            source::apply(&mut map, entry).unwrap();
+            if ENDS[..3].contains(&entry.position.index.0) {
+                map.freeze();
+                let frozen = map.frozen().unwrap();
+                let mut writer = dir.create(frozen.name(), frozen.horizon()).unwrap();
+                frozen.records().for_each(|record| writer.add(record).unwrap());
+                map.replace_frozen(&writer.publish().unwrap());
+                snapshot = map.image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
+            }
+        }
+        let all = map.scan(&Scan::prefix("")).unwrap().pairs;
+        let right =
+            BTreeMap::from_iter(all.iter().map(|it| (it.key.to_vec(), (it.value.to_vec(), it.version))));
+
+        let (mut partial, mut cut_short) = (0, 0);
+        for path in map.tables().iter().map(|table| temp.path().join(table.name().to_string())) {
+            let sound = fs::read(&path).unwrap();
+            for at in (0..sound.len()).step_by(11) {
+                let mut bytes = sound.clone();
+                bytes[at] ^= 1;
+                fs::write(&path, bytes).unwrap();
+                let Ok(tables) = dir.open_cover(ENDS[2]) else { continue };
+                let (mut restore, mut past) = (Restore::for_tables(), PastDamage::default());
+                restore.feed(&snapshot).unwrap();
+                let mut map = restore.finish_on(tables).unwrap().blocking();
+                log[ENDS[2] as usize..].iter().for_each(|entry| past.execute(&mut map, entry).unwrap());
+                let (mut missing, mut lost) = (right.clone(), Vec::new());
+                let check = |item: Exported<'_>| {
+                    match item {
+                        Exported::Pair(pair, _) => {
+                            assert_eq!(
+                                missing.remove(pair.key),
+                                Some((pair.value.to_vec(), pair.version)),
+                                "{at}"
+                            );
+                        }
+                        Exported::LostKey(key) => lost.push(key.to_vec()..successor(key).to_vec()),
+                        Exported::LostKeys(from, below) => lost.push(from.to_vec()..below.to_vec()),
+                    }
+                    Ok::<_, ()>(())
+                };
+                past.for_each(&map, check).unwrap().unwrap();
+                assert!(
+                    missing.keys().all(|key| lost.iter().any(|range| range.contains(key))),
+                    "{at}: {missing:?}"
+                );
+                partial += usize::from((1..right.len() / 2).contains(&missing.len()));
+                cut_short += usize::from(past.damage.is_some());
+            }
+            fs::write(&path, sound).unwrap();
+        }
+        assert!(partial > 20 && cut_short > 5, "{partial}, {cut_short}");
+    }
+}

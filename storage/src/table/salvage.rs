@@ -1,0 +1,119 @@
+//! What a damaged table still has. The index above a damaged block tells which keys that block may have held.
+
+use bytes::Bytes;
+
+use super::block::{Block, Value};
+use super::read::Table;
+use super::{Part, TableError};
+
+/// A piece of one part of a table.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Remnant {
+    /// An intact record.
+    Record {
+        /// Its key.
+        key: Bytes,
+        /// Its value; empty in a tombstone.
+        value: Bytes,
+        /// The log index of the change.
+        version: u64,
+    },
+    /// Keys of which the table may have had a record. Older tables must not be believed about them.
+    Lost {
+        /// The lowest.
+        from: Bytes,
+        /// All are below this.
+        below: Bytes,
+    },
+}
+
+/// The remnants of one part of a table, in key order. It reads past the cache, and ends after an error.
+#[derive(Debug)]
+pub struct Remnants {
+    table: Table,
+    /// The number of index levels.
+    levels: usize,
+    /// The blocks from the root down.
+    path: Vec<Open>,
+}
+
+#[derive(Debug)]
+struct Open {
+    block: Block,
+    /// The entry that comes next.
+    next: usize,
+    /// The bounds of the block's keys, as in [`Remnant::Lost`].
+    from: Bytes,
+    below: Bytes,
+}
+
+/// The lowest key above `key`.
+pub fn successor(key: &[u8]) -> Bytes {
+    [key, &[0]].concat().into()
+}
+
+impl Table {
+    /// See [`Remnants`].
+    pub fn remnants(&self, part: Part) -> Remnants {
+        let root = self.key_range(part).map(|(first, last)| Open {
+            block: self.root(part).clone(),
+            next: 0,
+            from: first.clone(),
+            below: successor(last),
+        });
+        let levels = self.part(part).map_or(0, |part| part.levels);
+        Remnants { table: self.clone(), levels, path: root.into_iter().collect() }
+    }
+}
+
+impl Remnants {
+    fn advance(&mut self) -> Result<Option<Remnant>, TableError> {
+        loop {
+            let (table, is_index) = (&self.table, self.path.len() <= self.levels);
+            let Some(open) = self.path.last_mut() else { return Ok(None) };
+            let (block, at) = (&open.block, open.next);
+            if at == block.count {
+                self.path.pop();
+                continue;
+            }
+            open.next += 1;
+            let entry = |at| table.well_formed(block, block.entry(at));
+            let (key, payload) = entry(at).map(|(key, payload)| (block.bytes.slice(key), payload))?;
+            if !is_index {
+                let (version, value) = table.well_formed(block, block.record(payload))?;
+                let value = match value {
+                    Value::Inline(range) => Some(block.bytes.slice(range)),
+                    Value::Apart(handle) => intact(table.read(handle))?,
+                };
+                return Ok(Some(match value {
+                    Some(value) => Remnant::Record { key, value, version },
+                    None => Remnant::Lost { below: successor(&key), from: key },
+                }));
+            }
+            let from = key.max(open.from.clone());
+            let below =
+                if at + 1 < block.count { block.bytes.slice(entry(at + 1)?.0) } else { open.below.clone() };
+            let child = table.well_formed(block, block.child(at))?;
+            match intact(table.read(child).and_then(|bytes| table.block_of(bytes, child)))? {
+                Some(block) => self.path.push(Open { block, next: 0, from, below }),
+                None => return Ok(Some(Remnant::Lost { from, below })),
+            }
+        }
+    }
+}
+
+/// `None` for damage.
+fn intact<T>(read: Result<T, TableError>) -> Result<Option<T>, TableError> {
+    match read {
+        Err(error) if error.is_damage() => Ok(None),
+        read => read.map(Some),
+    }
+}
+
+impl Iterator for Remnants {
+    type Item = Result<Remnant, TableError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        self.advance().inspect_err(|_| self.path.clear()).transpose()
+    }
+}
