@@ -86,6 +86,26 @@ table_status! {
     writes_wait: "map_writes_wait_now",
     /// For how many milliseconds they have waited in all.
     writes_waited_ms: "map_writes_waited_ms",
+    /// The bytes that the scrub has read of its current pass over the tables.
+    scrub_done_bytes: "map_scrub_done_bytes_now",
+    /// The bytes of that pass.
+    scrub_total_bytes: "map_scrub_total_bytes_now",
+    /// The seconds that a pass is to take.
+    scrub_period_s: "map_scrub_period_s_now",
+    /// The seconds since a pass has ended, or else since the node has run with tables.
+    scrub_age_s: "map_scrub_age_s_now",
+    /// Complete passes.
+    scrub_passes: "map_scrub_passes",
+    /// The bytes that the scrub has read in all.
+    scrubbed_bytes: "map_scrubbed_bytes",
+    /// 1 while a table is known to be damaged, or else 0.
+    damaged: "map_damaged_now",
+    /// 1 while the node waits for another member to replace its damaged tables, or else 0.
+    awaits_repair: "map_awaits_repair_now",
+    /// How often damage was found.
+    damage_found: "map_damage_found",
+    /// How often damaged tables were replaced.
+    repairs: "map_repairs",
 }
 
 impl TableStatus {

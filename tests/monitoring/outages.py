@@ -52,6 +52,11 @@ def scrape(address: str, wanted: str) -> Scrape:
     return {(name, labels): float(value) for name, labels, value in samples if name in NAMED}
 
 
+def of_tables(node: Scrape) -> Scrape:
+    """The samples that only a member with tables has."""
+    return {key: value for key, value in node.items() if key[0].startswith(("table", "merge", "scrub"))}
+
+
 def observe(binary: Path, box: Sandbox) -> Real:
     def run(*arguments: str | Path) -> None:
         subprocess.run([binary, *arguments], env=box.environment, stdout=subprocess.DEVNULL, check=True)
@@ -71,8 +76,7 @@ def observe(binary: Path, box: Sandbox) -> Real:
     members = [scrape(cluster.http[id], "ready 1") for id in order]
     cluster.outgrow_memory()
     large = [scrape(cluster.http[id], "ready 1") for id in order]
-    of_tables = scrape(cluster.http[SMALL], "ready 1")
-    large[1] |= {key: value for key, value in of_tables.items() if re.match("table|merge|scrub", key[0])}
+    large[1] |= of_tables(scrape(cluster.http[SMALL], "ready 1"))
     for id in order[:2]:
         cluster.kill(id)
     survivor = scrape(cluster.http[order[2]], "has_leader 0")
@@ -283,6 +287,26 @@ def outages(real: Real) -> list[Case]:
             6,
             "TtlsNearLimit",
         ),
+        ("one member of three is damaged", [large().set([2], "table_damaged", 1)], 20, "TableDamaged"),
+        (
+            "damage is repaired between two scrapes",
+            [large().set([2], "table_damage_total", 1)],
+            1,
+            "TableDamaged",
+        ),
+        (
+            "two members of three are damaged",
+            [large().become(3, real.large[1], 0).set([2, 3], "table_damaged", 1)],
+            2,
+            "DamageThreatensData! TableDamaged",
+        ),
+        (
+            "a single node is damaged",
+            [Story([real.single | of_tables(real.large[1])]).set([1], "table_damaged", 1)],
+            2,
+            "DamageThreatensData! TableDamaged",
+        ),
+        ("the scrub is stuck", [large().set([2], "scrub_age_seconds", 15 * 86_400)], 16, "ScrubOverdue"),
         ("a member takes nearly all its memory", [three().use_memory(0.96)], 16, "MemoryNearLimit"),
         (
             "writes wait for merges most of the time",

@@ -314,6 +314,8 @@ def verdicts(canned: Canned) -> None:
         expect(canned.browser, f"canned: {changes} gives {headline!r}", headline, tone)
     real = next(node["tables"] for node in canned.report["nodes"] if node["id"] == SMALL)
     findings: list[tuple[dict[str, object], str]] = [
+        ({"damaged": 1, "awaits_repair": 1}, "has a damaged table, and awaits its repair"),
+        ({"repairs": 2}, "has had 2 repairs"),
         ({"writes_wait": 1}, "until its merges have caught up"),
         ({"ttl_bytes": 90, "ttl_limit_bytes": 100}, "90% of its memory for TTLs"),
         ({"full_merge_bytes": 1 << 50}, "for a merge of its tables"),

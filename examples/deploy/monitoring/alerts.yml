@@ -108,6 +108,33 @@ groups:
           summary: "Cluster {{ $labels.cluster }} refuses writes for lack of disk space"
           description: "Free some space on the leader's disk, enlarge it, or delete keys; no restart is needed."
 
+      # A member is repaired from the leader's copy, so one damaged member of several is only a warning.
+      - alert: RaftmapDamageThreatensData
+        expr: sum by (cluster) (raftmap_table_damaged) >= max by (cluster) (ceil(raftmap_voters / 2) > 0)
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Half or more of the voters of cluster {{ $labels.cluster }} have damaged tables"
+          description: "Keep every data directory. Unless `raftmap status` shows a repair under way, restore the map from a backup."
+
+      - alert: RaftmapTableDamaged
+        expr: raftmap_table_damaged == 1 or increase(raftmap_table_damage_total[1h]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} has found a damaged table"
+          description: "A member of a cluster is repaired by itself, and `raftmap status` shows how far that is. Check its disk."
+
+      - alert: RaftmapScrubOverdue
+        expr: raftmap_scrub_age_seconds > 2 * (raftmap_scrub_period_seconds > 0)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The scrub on {{ $labels.instance }} has not completed a pass in twice its period"
+          description: "Damage may wait unseen. Its disk is too slow for this --scrub-period, or its log shows reads that fail."
+
       # A single voter never tolerates a failure, so it is left out.
       - alert: RaftmapNoFailureTolerated
         expr: min by (cluster) (raftmap_failures_tolerated and raftmap_voters > 1) == 0

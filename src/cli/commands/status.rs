@@ -26,7 +26,7 @@ stopping writes, and what a membership change is waiting for; `raftmap member li
 
 Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes`, the block \
 `cache` and the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
-are counted since the member's start.
+are counted since the member's start. `scrub` is how much of the tables the current search for damage has read.
 
 Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
 responded, or none has the id given by --cluster-id.
@@ -398,6 +398,9 @@ mod tests {
             ("map_merged_bytes", 6 << 30),
             ("map_merges_now", 1),
             ("map_writes_wait_now", 1),
+            ("map_scrub_done_bytes_now", 2 << 30),
+            ("map_scrub_total_bytes_now", 5 << 30),
+            ("map_repairs", 1),
         ];
         rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
         crate::cli::tests::snapshot("status_with_tables", &table(&rows));
@@ -405,6 +408,8 @@ mod tests {
         assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
         assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
         assert_eq!(nodes[1]["disk_spare_bytes"], 13_u64 << 30);
+        rows[1].counters.extend(["map_damaged_now", "map_awaits_repair_now"].map(|name| (name.into(), 1)));
+        assert!(table(&rows).contains("7002: a table is damaged, awaiting repair"), "{}", table(&rows));
     }
 
     #[test]

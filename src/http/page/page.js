@@ -71,6 +71,7 @@ function trouble(node) {
   if (node.error) return "belongs to another cluster";
   if (node.no_space) return "has a full disk";
   if (isFilling(node)) return `is being rebuilt from a snapshot: ${percent(node.filled_bytes / node.fill_bytes)}`;
+  if (node.tables?.damaged > 0) return `has a damaged table${node.tables.awaits_repair > 0 ? ", and awaits its repair" : ""}`;
   if (node.seat === "waiting") return "has no data yet";
   if (node.seat === "retired") return "was replaced, and will stop";
   if (node.seat === "out") return "is not a member";
@@ -78,12 +79,13 @@ function trouble(node) {
   return null;
 }
 
-/** What a member that works is short of, each as the rest of such a sentence. */
-function shortages({ tables, memory, no_space: isFull, disk_spare_bytes: spare }, report) {
+/** What needs attention at a member that works, each as the rest of such a sentence. */
+function warnings({ tables, memory, no_space: isFull, disk_spare_bytes: spare }, report) {
   const lacksRoom = !isFull && isNumber(spare) && spare < (tables?.full_merge_bytes ?? report.used_bytes);
   const memoryShare = memory?.limit_bytes > 0 ? memory.resident_bytes / memory.limit_bytes : 0;
   return [
     lacksRoom && `may lack disk space for ${tables ? "a merge of its tables" : "its next snapshot"}`,
+    tables?.repairs > 0 && `has had ${counted(tables.repairs, "repair")} of damaged tables since its start: check its disk`,
     tables?.writes_wait > 0 && "holds writes back until its merges have caught up",
     tables?.ttl_bytes > QUOTA_WARN * tables?.ttl_limit_bytes && `uses ${percent(tables.ttl_bytes / tables.ttl_limit_bytes)} of its memory for TTLs`,
     // In a program that embeds a member, the process has more than the member's share.
@@ -94,7 +96,7 @@ function shortages({ tables, memory, no_space: isFull, disk_spare_bytes: spare }
 /** Everything that needs attention, one sentence each. */
 function findings(report) {
   const found = report.nodes.filter(trouble).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${trouble(node)}.`);
-  for (const node of report.nodes) found.push(...shortages(node, report).map((what) => `${nameOf(node.id)} ${what}.`));
+  for (const node of report.nodes) found.push(...warnings(node, report).map((what) => `${nameOf(node.id)} ${what}.`));
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
   for (const { why } of report.wrong_addresses ?? []) found.push(`Wrong address: ${why}.`);
   if (report.waits_for) found.push(`A membership change is waiting for ${report.waits_for}.`);
@@ -115,6 +117,9 @@ function judge(report, needsAttention) {
   if (quotaShare(report) >= QUOTA_FULL) {
     const source = report.quota_set_by ? ` It is set by ${report.quota_set_by}.` : "";
     return ["bad", "The map is at its quota", `Writes that would exceed it are refused. Delete keys, or raise the quota.${source}`];
+  }
+  if (voters === 1 && leaderOf(report)?.tables?.damaged > 0) {
+    return ["bad", "A table of the only voter is damaged", "The node stops when it needs those bytes. Restore the map from a backup."];
   }
   if (!isNumber(tolerates)) {
     return ["warn", "Fault tolerance is unknown", "There is a leader, but it did not report how many voters may fail."];
@@ -265,6 +270,7 @@ function showTables(row, { id, memory, tables }) {
   show(".hits", lookups > 0 ? percent(tables.cache_hits / lookups) : NONE);
   show(".cold", whole(tables.cold_reads));
   show(".merges", `${whole(tables.merges)} (${bytes(tables.merged_bytes)})${tables.merges_running > 0 ? `, ${tables.merges_running} running` : ""}`);
+  show(".scrub", tables.damaged > 0 ? "damaged" : percent(tables.scrub_done_bytes / Math.max(tables.scrub_total_bytes, 1)));
 }
 
 // The plots

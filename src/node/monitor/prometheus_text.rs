@@ -157,6 +157,16 @@ fn tables(all: &mut Families, tables: &TableStatus) {
     all.plain("table_merged_bytes_total", "The bytes that those have written.", tables.merged_bytes);
     let waited = [(Vec::new(), tables.writes_waited_ms as f64 / 1e3)];
     all.numbers("merge_wait_seconds_total", "The time for which writes have waited for merges.", waited);
+    let scrubbed = [(Vec::new(), tables.scrub_done_bytes as f64 / tables.scrub_total_bytes.max(1) as f64)];
+    all.numbers("scrub_ratio", "The share of the tables that the scrub's current pass has read.", scrubbed);
+    all.plain("scrub_period_seconds", "The time that a pass is to take.", tables.scrub_period_s);
+    all.plain("scrub_age_seconds", "The running time since a pass has ended.", tables.scrub_age_s);
+    all.plain("scrub_passes_total", "Complete passes of the scrub.", tables.scrub_passes);
+    all.plain("scrub_bytes_total", "The bytes that the scrub has read.", tables.scrubbed_bytes);
+    all.plain("table_damaged", "1 while a table is known to be damaged.", tables.damaged);
+    all.plain("table_awaits_repair", "1 while this node waits for another's copy.", tables.awaits_repair);
+    all.plain("table_damage_total", "How often damage was found.", tables.damage_found);
+    all.plain("table_repairs_total", "How often damaged tables were replaced.", tables.repairs);
 }
 
 fn peers(all: &mut Families, members: &Members, last: u64, shared: &Shared) {

@@ -2,8 +2,6 @@
 
 use std::time::Duration;
 
-use raftmap_storage::table::Table;
-
 use super::Replica;
 use super::table_space::file_bytes_for;
 use crate::wire::footprint::TableStatus;
@@ -29,17 +27,29 @@ impl Replica {
             std::mem::replace(&mut wait.since, since).map_or(Duration::ZERO, |it| now.saturating_sub(it));
     }
 
-    /// The counts are zero for a map in memory.
+    /// A map in memory has no sizes, but may have counts from before a snapshot replaced it.
     pub(super) fn table_status(&self) -> TableStatus {
         let (tables, sizes, counts) = (self.map.tables(), &self.tables.sizes, &self.counts);
-        let Some(cache) = tables.first().map(Table::cache) else { return TableStatus::default() };
-        let (bytes, lookups) = (self.table_bytes(), cache.lookups());
-        let in_directory = tables.first().map_or(0, Table::directory_bytes);
+        let counted = TableStatus {
+            cold_reads: counts.cold_reads,
+            flushes: counts.tables_written,
+            merges: counts.merges,
+            merged_bytes: counts.merged_bytes,
+            writes_waited_ms: counts.merge_wait.total.as_millis() as u64,
+            scrub_passes: counts.scrub_passes,
+            scrubbed_bytes: counts.scrubbed_bytes,
+            damage_found: counts.damage_found,
+            repairs: counts.repairs,
+            ..TableStatus::default()
+        };
+        let Some(table) = tables.first() else { return counted };
+        let (bytes, cache, scrub) = (self.table_bytes(), table.cache(), self.scrub_progress());
+        let lookups = cache.lookups();
         TableStatus {
             count: tables.len() as u64,
             bytes,
             superseded_bytes: self.superseded_bytes(),
-            transient_bytes: in_directory.saturating_sub(bytes),
+            transient_bytes: table.directory_bytes().saturating_sub(bytes),
             full_merge_bytes: file_bytes_for(self.map.live_record_bytes()),
             tree_bytes: self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes()),
             cache_bytes: cache.bytes(),
@@ -50,13 +60,15 @@ impl Replica {
             cache_misses: lookups.data_misses,
             index_hits: lookups.index_hits,
             index_misses: lookups.index_misses,
-            cold_reads: counts.cold_reads,
-            flushes: counts.tables_written,
             merges_running: self.tables.merges.running_count() as u64,
-            merges: counts.merges,
-            merged_bytes: counts.merged_bytes,
             writes_wait: self.writes_wait_for_merges().into(),
-            writes_waited_ms: counts.merge_wait.total.as_millis() as u64,
+            scrub_done_bytes: scrub.done_bytes,
+            scrub_total_bytes: scrub.total_bytes,
+            scrub_period_s: scrub.period.as_secs(),
+            scrub_age_s: scrub.age.as_secs(),
+            damaged: self.damage().is_some().into(),
+            awaits_repair: self.awaits_repair().into(),
+            ..counted
         }
     }
 }

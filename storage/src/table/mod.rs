@@ -32,8 +32,8 @@ mod merge;
 mod name;
 mod read;
 mod removed;
-mod scrub;
 mod salvage;
+mod scrub;
 #[cfg(test)]
 mod tests;
 mod write;

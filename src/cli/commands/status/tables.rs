@@ -6,7 +6,7 @@ use raftmap::status::Row;
 use crate::cli::args::size::show;
 use crate::cli::terminal::output;
 
-const HEADING: [&str; 12] = [
+const HEADING: [&str; 13] = [
     "id",
     "memory",
     "changes",
@@ -19,6 +19,7 @@ const HEADING: [&str; 12] = [
     "cache hits",
     "cold reads",
     "merges",
+    "scrub",
 ];
 
 /// A table with a row for each member that has tables, and a line for whatever needs attention. Nothing if no member has any.
@@ -28,12 +29,25 @@ pub(super) fn lines(rows: &[Row]) -> Vec<String> {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
         body.push(cells(node.id.0, &metrics, &tables));
-        if tables.writes_wait > 0 {
-            notes.push(format!("{}: writes wait until its merges have caught up", row.address));
-        }
+        notes.extend(findings(&tables).map(|what| format!("{}: {what}", row.address)));
     }
     let table = (!body.is_empty()).then(|| format!("\n{}\n", output::table(&HEADING, &body, 1)));
     table.into_iter().chain(notes).collect()
+}
+
+fn findings(tables: &TableStatus) -> impl Iterator<Item = String> {
+    let damage = match tables {
+        TableStatus { awaits_repair: 1.., .. } => {
+            Some("a table is damaged, awaiting repair by another member".into())
+        }
+        TableStatus { damaged: 1.., .. } => Some("a table is damaged; its log names the file".into()),
+        TableStatus { repairs: repairs @ 1.., .. } => {
+            Some(format!("repairs of damaged tables since its start: {repairs}; check its disk"))
+        }
+        _ => None,
+    };
+    let waits = (tables.writes_wait > 0).then(|| "writes wait until its merges have caught up".into());
+    damage.into_iter().chain(waits)
 }
 
 fn cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
@@ -55,5 +69,11 @@ fn cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
         tables.cache_hit_ratio().map_or("-".into(), |ratio| format!("{:.0} %", (ratio * 100.0).floor())),
         tables.cold_reads.to_string(),
         format!("{} ({}){running}", tables.merges, show(tables.merged_bytes)),
+        match tables.damaged {
+            0 => {
+                format!("{} %", tables.scrub_done_bytes.saturating_mul(100) / tables.scrub_total_bytes.max(1))
+            }
+            _ => "damaged".into(),
+        },
     ]
 }
