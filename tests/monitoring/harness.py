@@ -187,9 +187,8 @@ class Cluster:
         pairs = "".join(json.dumps({"key": f"large/{key:03}", "value": "v" * 125_000}) + "\n" for key in keys)
         (self.box.directory / "pairs").write_text(pairs)
         reach = [f"--servers={','.join(self.addresses.values())}", "--timeout=60s"]
-        for words in (["quota", "1GiB"], ["import", "--partial", str(self.box.directory / "pairs")]):
-            command = [str(self.binary), *words, *reach]
-            subprocess.run(command, env=self.box.environment, capture_output=True, check=True)
+        command = [str(self.binary), "import", "--partial", str(self.box.directory / "pairs"), *reach]
+        subprocess.run(command, env=self.box.environment, capture_output=True, check=True)
         eventually("a member has tables", lambda: fetch(self.url(SMALL, "status")).json()["tables"])
 
     @contextlib.contextmanager

@@ -125,7 +125,6 @@ async fn every_metric_that_an_alert_names_is_exported() {
     let mut cluster = Cluster::prepare(2, &[]);
     let all = [spawn(&mut cluster, 1), spawn_with(&mut cluster, 2, &["--memory", "16MiB"])];
     // Only node 2 moves to tables.
-    cluster.call(&["quota", "1GiB"]).code(0);
     (0..40).for_each(|key| _ = cluster.call(&["put", &key.to_string(), &"v".repeat(100_000)]).code(0));
     let rules = include_str!("../../examples/deploy/monitoring/alerts.yml");
     let words = rules.split(|character: char| !character.is_ascii_alphanumeric() && character != '_');
