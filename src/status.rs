@@ -327,6 +327,9 @@ pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, memb
     });
     object["disk_spare_bytes"] = metrics.disk_spare_bytes().into();
     (object["memory"], object["tables"]) = (json!(metrics.memory()), json!(metrics.tables()));
+    let count = |name: &str| row.counters.get(&format!("node_snapshots_{name}"));
+    let transfers = ["sent_whole", "sent_changes", "received_whole", "received_changes", "received_bytes"];
+    object["transfers"] = transfers.into_iter().map(|name| (name, json!(count(name)))).collect();
     object
 }
 

@@ -136,7 +136,8 @@ async fn every_metric_that_an_alert_names_is_exported() {
         let missing = Vec::from_iter(named.iter().copied().filter(|name| !has(name)));
         if missing.is_empty() { Ok(()) } else { Err(missing) }
     });
-    assert!(!once(all[0], "/metrics", 200).contains("raftmap_table"));
+    let text = once(all[0], "/metrics", 200);
+    assert!(!text.contains("raftmap_table") && text.contains(r#"sent_total{content="changes"}"#), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -401,6 +401,7 @@ mod tests {
             ("map_scrub_done_bytes_now", 2 << 30),
             ("map_scrub_total_bytes_now", 5 << 30),
             ("map_repairs", 1),
+            ("node_snapshots_received_changes", 2),
         ];
         rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
         crate::cli::tests::snapshot("status_with_tables", &table(&rows));
@@ -408,6 +409,7 @@ mod tests {
         assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
         assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
         assert_eq!(nodes[1]["disk_spare_bytes"], 13_u64 << 30);
+        assert_eq!(nodes[1]["transfers"]["received_changes"], 2);
         rows[1].counters.extend(["map_damaged_now", "map_awaits_repair_now"].map(|name| (name.into(), 1)));
         assert!(table(&rows).contains("7002: a table is damaged, awaiting repair"), "{}", table(&rows));
     }

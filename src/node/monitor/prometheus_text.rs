@@ -119,6 +119,13 @@ pub(super) fn encode(
         ("received", "net_snapshots_received"),
     ]);
     all.labelled("snapshots_total", "Complete snapshots.", "direction", snapshots);
+    let help =
+        "Snapshots that a member has taken from this node: the whole map, or the changes that it lacked.";
+    all.labelled("transfers_sent_total", help, "content", named("node_snapshots_sent_"));
+    let received =
+        of(&[("whole", "node_snapshots_received_whole"), ("changes", "node_snapshots_received_changes")]);
+    all.labelled("transfers_received_total", "The same, from a leader.", "content", received);
+    all.plain("transfer_received_bytes_total", "The size of those.", count("node_snapshots_received_bytes"));
     let refused = of(&[
         ("handshake", "net_refused"),
         ("too_many_handshakes", "net_handshakes_turned_away"),
