@@ -19,6 +19,7 @@ use raftmap_storage::types::{ClusterId, Position, SnapshotId};
 use super::backup::Images;
 use super::load::Building;
 use super::pace::{Pace, PauseRequest};
+use super::receive::Arrivals;
 use super::send::Sending;
 use super::tables;
 use crate::kv::{Image, RestoreError, StateMachine};
@@ -59,6 +60,8 @@ pub struct Jobs<F: Fs> {
     pub files: StateFiles<F>,
     /// The tables of a map that outgrows memory.
     pub tables: Arc<TableDir<F>>,
+    /// The receiver of other members' snapshots.
+    pub arrivals: Arrivals<F>,
     /// See [`TableSizes::readers`](crate::node::tables::sizes::TableSizes).
     pub readers: usize,
 }
@@ -191,6 +194,7 @@ impl<F: Fs> Running<F> {
         let Jobs { fs, dir, cluster, shared, guard, files, tables, .. } = &self.jobs;
         match job {
             Job::WriteSnapshot { image, configuration } => {
+                self.jobs.arrivals.drop_obsolete(image.applied().index);
                 files.store_leased(&image);
                 let mut pace = Pace::new(&self.pause, Instant::now());
                 let wrote = |bytes| std::thread::sleep(pace.wrote(bytes, Instant::now()));

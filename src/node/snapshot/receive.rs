@@ -7,7 +7,7 @@ use raftmap_storage::DirGuard;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::snapshot::{CHUNK, Reader, Receiver, SnapshotError};
 use raftmap_storage::table::TableDir;
-use raftmap_storage::types::{ClusterId, NodeId, SnapshotId};
+use raftmap_storage::types::{ClusterId, Index, NodeId, SnapshotId};
 
 use super::jobs::{self, LoadError};
 use super::load::Building;
@@ -157,6 +157,13 @@ impl<F: Fs> Arrivals<F> {
     /// The gauge for all transfers to this receiver.
     pub fn progress(&self) -> Gauge {
         self.progress.clone()
+    }
+
+    /// Frees the space of an interrupted transfer that has nothing beyond `index`, which this node has applied.
+    pub fn drop_obsolete(&self, index: Index) {
+        let obsolete =
+            lock(&self.broken_off).take_if(|(content, _)| content.snapshot.position.index <= index);
+        drop(obsolete);
     }
 
     /// Accepts an announced snapshot of `length` bytes, and resumes its last transfer if that was interrupted.

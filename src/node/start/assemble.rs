@@ -95,8 +95,12 @@ fn assemble<F: Fs>(
     let (soft_sender, soft) = watch::channel(replica.soft_state());
     let (mut peers, mut renewal, mut prober) = (None, None, None);
     if let Some((Network { port, identity }, endpoint)) = network.zip(endpoint.clone()) {
-        let input =
-            PeerInput { shared: shared.clone(), first: admission.clone(), arrivals, guard: guard.clone() };
+        let input = PeerInput {
+            shared: shared.clone(),
+            first: admission.clone(),
+            arrivals: arrivals.clone(),
+            guard: guard.clone(),
+        };
         let reachability = Arc::new(Reachability::new(endpoint.clone(), Handle::current(), shared.clone()));
         prober = Some(reachability.clone());
         let service = Service {
@@ -127,6 +131,7 @@ fn assemble<F: Fs>(
         guard,
         files: files.clone(),
         tables,
+        arrivals,
         readers: table_sizes.readers,
     };
     let (jobs, job_workers) = jobs.start(options.threading()).map_err(no_thread)?;

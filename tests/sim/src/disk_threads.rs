@@ -307,6 +307,7 @@ impl World {
         let (fault, node) = (self.draw_job_fault(true), &self.nodes[at]);
         let (id, Some(life)) = (node.id(), &node.life) else { return };
         let (index, has_tables) = (image.applied().index, image.has_tables());
+        life.arrivals.drop_obsolete(index);
         // An image whose table was written at an earlier try has let go of its pairs.
         let has_pairs = !has_tables || image.frozen().is_some();
         let digest = (self.setup.watched && has_pairs).then(|| node.inspect(|| image.digest()).unwrap());

@@ -346,7 +346,8 @@ impl World {
             |bytes: Vec<u8>| bytes.starts_with(b"RAFTMAP") && bytes.get(SEGMENT_HEADER as usize) == Some(&1);
         let is_kept = |path: &Path| node.disk.peek(path).is_some_and(was_used);
         let unfinished = files.iter().filter(|path| is_unfinished(path) && !is_kept(path)).count();
-        if unfinished > UNFINISHED_LEFT {
+        // A stream has a snapshot file and a table.
+        if unfinished > UNFINISHED_LEFT + usize::from(self.setup.tables.is_some()) {
             return Err(format!("{} ends with {unfinished} unfinished files: {files:?}", node.id()));
         }
         let size = |path: &PathBuf| node.disk.peek(path).map_or(0, |bytes| bytes.len() as u64);

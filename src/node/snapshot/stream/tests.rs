@@ -167,3 +167,16 @@ fn an_interrupted_stream_resumes_at_any_byte_after_its_sender_has_read_further()
     let arrived = member.arrivals.accept(NodeId(1), &offer, length).unwrap().finish().unwrap();
     assert_eq!(arrived.map.digest().unwrap(), leader.map.digest().unwrap());
 }
+
+#[test]
+fn an_interrupted_stream_frees_its_files_once_the_member_has_applied_as_much() {
+    let (mut leader, member, base) = member_that_was_away();
+    let ((offer, stream), files) = (leader.offer(base), member.fs.files());
+    let mut arriving = member.arrivals.accept(NodeId(1), &offer, stream.length().unwrap()).unwrap();
+    arriving.chunk(&all_of(&stream)[..10]).unwrap();
+    drop(arriving);
+    member.arrivals.drop_obsolete(leader.map.applied_index().prev());
+    assert_eq!(member.fs.files().len(), files.len() + 2);
+    member.arrivals.drop_obsolete(leader.map.applied_index());
+    assert_eq!(member.fs.files(), files);
+}
