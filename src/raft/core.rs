@@ -59,6 +59,8 @@ pub(super) struct Core {
     pub(super) holds_committed: bool,
     /// The tick since which the host's disk keeps it from applying the entries that it has.
     pub(super) blocked_since: Option<u64>,
+    /// The host's state is damaged, and it applies nothing until a snapshot replaces that.
+    pub(super) needs_snapshot: bool,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
     pub(super) met: BTreeMap<NodeId, Acquaintance>,
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
@@ -122,6 +124,7 @@ impl Core {
             awaits_older: None,
             holds_committed: false,
             blocked_since: None,
+            needs_snapshot: false,
             met: BTreeMap::new(),
             bootstrapped_with,
             greetings: Greetings::default(),
@@ -462,7 +465,7 @@ impl Core {
         self.committed = self.committed.max(self.log.round_down(index.min(self.log.last().index)));
     }
 
-    /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our commit index.
+    /// Installs a snapshot from the leader. It replaces the log up to its position, which is above our applied index.
     pub(super) fn install(&mut self, snapshot: SnapshotId, configuration: Arc<Configuration>) {
         let position = snapshot.position;
         // A matching suffix stays: it may hold entries we have acknowledged (Raft paper 7, Figure 13).
@@ -479,7 +482,7 @@ impl Core {
             self.configurations.install(position.index, configuration);
         }
         self.disk.mark(SnapshotMark { snapshot, reset });
-        self.committed = position.index;
+        self.committed = self.committed.max(position.index);
         (self.delivered, self.applied) = (position.index, position.index);
         self.awaits_older = None;
         self.ready.restore = Some(snapshot);

@@ -37,6 +37,7 @@ pub mod message;
 mod queries;
 mod quorum;
 pub mod ready;
+mod repair;
 mod role;
 mod startup_check;
 mod status;

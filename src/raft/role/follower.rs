@@ -45,8 +45,9 @@ impl Follower {
             return Next::Stay;
         }
         self.restart_timer(core);
-        self.timed_out = true;
-        if !core.may_campaign() {
+        // A node that needs a snapshot could serve nothing, so the others go first. It may still be the only one that can win.
+        let has_waited = std::mem::replace(&mut self.timed_out, true) || !core.needs_snapshot;
+        if !core.may_campaign() || !has_waited {
             return Next::Stay;
         }
         Next::PreCampaign
@@ -60,7 +61,8 @@ impl Follower {
     /// Campaigns for a leadership transfer, but only at the request of our own leader: any other would be disruptive (thesis
     /// 3.10).
     pub(in crate::raft) fn on_timeout_now(&self, core: &Core, from: NodeId) -> Next {
-        if self.leader == Some(from) && core.may_campaign() { Next::TakeOver } else { Next::Stay }
+        let is_able = core.may_campaign() && !core.needs_snapshot;
+        if self.leader == Some(from) && is_able { Next::TakeOver } else { Next::Stay }
     }
 
     /// Whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
@@ -137,12 +139,16 @@ impl Follower {
         self.restart_timer(core);
         // A snapshot is committed, and terms never decrease within one history.
         let (committed, shown) = (core.committed_position(), snapshot.position);
-        if shown.index > committed.index && shown.term < committed.term {
+        let repairs = core.needs_snapshot && core.applied < shown.index && shown.index <= committed.index;
+        if shown.index > committed.index && shown.term < committed.term || repairs && !core.log.holds(shown) {
             core.dropped += 1;
             core.ready.contradiction = Some(Contradiction { leader: from, committed, shown });
             return;
         }
-        if snapshot.position.index > core.committed {
+        if repairs {
+            sometimes!("a snapshot was installed below the commit index");
+        }
+        if snapshot.position.index > core.committed || repairs {
             core.install(snapshot, configuration);
             self.verified = self.verified.max(snapshot.position.index);
         }

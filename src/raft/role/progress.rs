@@ -470,6 +470,11 @@ impl Progress {
         self.sending = Sending::Snapshot(Transfer::Asked);
     }
 
+    /// Records a snapshot that the host sends beside the appends. The follower may acknowledge it.
+    pub(in crate::raft) fn snapshot_offered(&mut self, snapshot: Index) {
+        self.sent = self.sent.max(snapshot);
+    }
+
     /// Records the result of a snapshot transfer. Ignored if none was requested.
     pub(in crate::raft) fn snapshot_reported(&mut self, result: Result<Index, ()>, now: u64) {
         if !matches!(self.sending, Sending::Snapshot(_)) {
