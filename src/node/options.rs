@@ -56,9 +56,10 @@ pub struct NodeOptions {
 #[non_exhaustive]
 pub enum Repair {
     /// The node is rebuilt from the other members, as if its directory were empty. The old files stay in quarantine until then.
+    /// A running member that finds a damaged table gets the map from a leader, without a restart.
     #[default]
     Auto,
-    /// The node does not start, reports the damage, and touches nothing.
+    /// The node does not start, reports the damage, and touches nothing. A running one stops when it needs a damaged block.
     Never,
 }
 

@@ -24,6 +24,7 @@ mod private_time;
 mod quota;
 mod reads;
 mod repair;
+mod repair_requests;
 mod requests;
 mod responses;
 mod rounds;
@@ -66,6 +67,7 @@ pub use self::private_time::{Anchor, WallClock};
 use self::quota::Accounting;
 pub use self::quota::automatic_quota;
 use self::repair::Repair;
+use self::repair_requests::RepairRequests;
 use self::rounds::{Queued, Rounds};
 use self::scrub::Scrub;
 pub use self::scrub::ScrubProgress;
@@ -119,6 +121,8 @@ pub struct ReplicaConfig {
     pub no_lead: bool,
     /// The time in which the scrub reads all tables; `None`: there is no scrub.
     pub scrub_period: Option<Duration>,
+    /// Whether a damaged map is replaced by a leader's. If not, the node stops when it needs the lost bytes.
+    pub repairs: bool,
 }
 
 /// The Raft core, the map and the pending requests of one member.
@@ -131,6 +135,7 @@ pub struct Replica {
     cold_reads: ColdReads,
     scrub: Scrub,
     repair: Repair,
+    repair_requests: RepairRequests,
     membership: Membership,
     evicted: Evicted,
     config: ReplicaConfig,
@@ -230,6 +235,7 @@ impl Replica {
             cold_reads: ColdReads::default(),
             scrub: Scrub::default(),
             repair: Repair::default(),
+            repair_requests: RepairRequests::default(),
             map,
             membership,
             watches,
@@ -442,6 +448,7 @@ impl Replica {
             // Or the end of the loan would drop the old map on this thread.
             self.withdraw(host);
             self.restore(snapshot, host)?;
+            self.tend_repair(host);
         }
         marked
             .into_iter()
@@ -552,6 +559,8 @@ impl Replica {
         self.tend_quota();
         self.give_up_lead(now);
         self.time_merge_wait(now);
+        self.give_way_for_repair();
+        self.serve_repair_requests(host);
         self.snapshot.tick();
         self.backlog.tick();
         self.tables.tick();

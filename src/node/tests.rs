@@ -371,6 +371,7 @@ fn replica_config(membership: &Membership, max_raft_state: Option<u64>) -> Repli
         tables: super::tables::sizes::TableSizes::for_memory(None),
         no_lead: false,
         scrub_period: None,
+        repairs: true,
     }
 }
 

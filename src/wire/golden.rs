@@ -344,8 +344,9 @@ fn notes() {
         map_bytes: Some(6),
         disk_space: Some(7),
         is_short_of_room: true,
+        damaged_at: Some(8),
     };
-    check(Note::Tables(report), "03050106010701");
+    check(Note::Tables(report), "030501060107010108");
     check(Note::Compare(mark), "010902fc0d0c0b0a");
     check(Note::Compared { mark, is_absent: false, leads: None }, "020902fc0d0c0b0a0000");
     check(Note::Compared { mark, is_absent: true, leads: Some(Term(3)) }, "020902fc0d0c0b0a010103");

@@ -16,4 +16,6 @@ pub struct TableReport {
     pub disk_space: Option<u64>,
     /// Its disk lacks room for a merge of all tables.
     pub is_short_of_room: bool,
+    /// A table is damaged: the member applies nothing after this index, and needs the whole map at a later one.
+    pub damaged_at: Option<u64>,
 }

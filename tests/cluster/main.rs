@@ -10,6 +10,7 @@
 //! | `siblings`     | one backup that is restored on several nodes                       |
 //! | `no_lead`      | leadership transfers beside a voter that does not keep leadership  |
 //! | `small_limits` | calls that build their own transactions, under small limits        |
+//! | `damage`       | members whose tables are damaged                                   |
 //! | `faults`       | a node on a disk that fails or fills up                            |
 
 #![allow(
@@ -23,6 +24,7 @@
 mod blocking;
 mod cluster_id;
 mod contention;
+mod damage;
 mod embedded;
 mod faults;
 mod init;

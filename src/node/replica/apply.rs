@@ -102,13 +102,18 @@ impl Replica {
     /// Applies as much of the backlog as it can without waiting. Returns whether that was anything.
     pub(super) fn apply_backlog(&mut self, now: Duration, host: &mut impl Host) -> Result<bool, StopReason> {
         if self.backlog.is_empty() {
-            self.raft.hold_committed(false, false);
+            self.raft.hold_committed(self.awaits_repair(), false);
             return Ok(false);
         }
         let before = self.map.applied();
         if let Some(result) = self.backlog.result.take() {
             self.backlog.is_out = false;
             self.take_result(now, *result, host)?;
+        }
+        if self.awaits_repair() {
+            // Not as blocked: it may be the only node that can be elected.
+            self.raft.hold_committed(true, false);
+            return Ok(false);
         }
         while !self.backlog.is_out && self.backlog.pause == 0 && !self.backlog.entries.is_empty() {
             // Under load a batch is out at all other times.
@@ -168,7 +173,9 @@ impl Replica {
         host: &mut impl Host,
     ) -> Result<(), StopReason> {
         match result {
-            Ok(applied) if applied.base == self.map.applied() => self.adopt(now, applied, host),
+            Ok(applied) if applied.base == self.map.applied() && !self.awaits_repair() => {
+                self.adopt(now, applied, host)
+            }
             Ok(late) => {
                 sometimes!("a snapshot overtook a batch of entries");
                 host.start(Job::Discard { map: late.map });

@@ -147,7 +147,12 @@ impl Replica {
     fn refusal_for(&mut self, error: &TableError, host: &mut impl Host) -> Refusal {
         if let Some(damage) = Damage::of_read(error) {
             self.fail_on(damage, host);
-            return if self.fault.is_some() { Refusal::Stopping } else { Refusal::Busy };
+            sometimes!("a cold read met damage");
+            return match (self.awaits_repair(), &self.fault) {
+                (true, _) => self.not_leader(),
+                (false, Some(_)) => Refusal::Stopping,
+                (false, None) => Refusal::Busy,
+            };
         }
         sometimes!("a cold read failed");
         tracing::warn!(error = chain(error), "a table could not be read; the client tries again");

@@ -38,6 +38,7 @@ impl Replica {
             || !self.has_cluster()
             || applied.index < self.found
             || self.awaits_cleanup()
+            || self.awaits_repair()
         {
             return None;
         }

@@ -102,7 +102,8 @@ impl Replica {
         };
         // Without room for a merge, deletes must still reach their tables.
         let most = if merges.is_running() { sizes.tables } else { 2 * sizes.tables };
-        tables.len() >= most || merges.running.iter().any(is_outrun)
+        // Until a repair nothing is merged, and one more table may be needed to make room in the log.
+        (tables.len() >= most || merges.running.iter().any(is_outrun)) && !self.awaits_repair()
     }
 
     /// Slows the running merges after a few small entries were applied. Their writers wait for each sync of the log, which would
@@ -115,8 +116,9 @@ impl Replica {
     }
 
     pub(super) fn start_merges(&mut self, host: &mut impl Host) {
-        let merges = &mut self.tables.merges;
-        if !self.tables.sizes.merges || merges.pause > 0 || std::mem::replace(&mut merges.is_settled, true) {
+        let (may_merge, merges) =
+            (self.tables.sizes.merges && !self.awaits_repair(), &mut self.tables.merges);
+        if !may_merge || merges.pause > 0 || std::mem::replace(&mut merges.is_settled, true) {
             return;
         }
         let recorded = self.tables.recorded;

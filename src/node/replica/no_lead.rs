@@ -69,7 +69,8 @@ impl Replica {
         let is_able = |peer: &&PeerStatus| {
             let is_voter = configuration.voters().any(|voter| voter.id == peer.id);
             let is_heard = peer.heard_ms.is_some_and(|ms| ms <= HEARD_MS_MAX);
-            is_voter && is_heard && peer.matched >= status.committed && !self.raft.has_no_lead(peer.id)
+            let would_stay = !self.raft.has_no_lead(peer.id) && !self.transfers.is_damaged(peer.id);
+            is_voter && is_heard && peer.matched >= status.committed && would_stay
         };
         let able: Vec<NodeId> = status.peers.iter().filter(is_able).map(|peer| peer.id).collect();
         if let Some(to) = self.no_lead.begin(now, &able) {

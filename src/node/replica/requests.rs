@@ -20,6 +20,13 @@ impl Replica {
         host: &mut impl Host,
     ) {
         self.counts.asked(&request.body);
+        if self.awaits_repair()
+            && let Some(refusal) = self.refusal_until_repaired(&request.body)
+        {
+            return request
+                .ids()
+                .for_each(|id| host.reply(client, Response { id, body: Err(refusal.clone()) }));
+        }
         self.admit(now, client, owner, request, host);
     }
 
@@ -140,6 +147,13 @@ impl Replica {
             let why = format!(
                 "node {to} runs with `NodeOptions::no_lead`, and would transfer leadership again: name another node"
             );
+            return Err(Refusal::AdminRequest(AdminError::Refused(why)));
+        }
+        if let AdminRequest::Lead(Some(to)) = admin_request
+            && self.transfers.is_damaged(*to)
+        {
+            let why =
+                format!("node {to} has a damaged table: wait until it is repaired, or name another node");
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
         }
         if let AdminRequest::Revoke(key) = admin_request

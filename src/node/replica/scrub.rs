@@ -17,8 +17,6 @@ use crate::node::tables::jobs::TableJob;
 
 /// The first step of a run, and a step that has failed, wait for this fraction of the period: a minute of a week.
 const SOON: u32 = 10_000;
-/// The shortest pause between two reads of a damaged block.
-const RECHECK_MIN: Duration = Duration::from_secs(1);
 
 /// How far the scrub has come. All but the period is zero for a map without tables.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -101,11 +99,11 @@ impl Replica {
 
     /// When the next step is due. `None`: none is, before the next input.
     fn scrub_due(&self) -> Option<Duration> {
-        let is_idle = self.scrub.out.is_none() && !self.map.tables().is_empty() && self.may_scrub();
+        let is_idle = self.scrub.out.is_none() && !self.map.tables().is_empty();
         let period = self.config.scrub_period.filter(|_| is_idle)?;
         let Some(Pace { stepped_at, bytes, .. }) = self.scrub.pace else { return Some(Duration::ZERO) };
         let pause = match bytes {
-            _ if self.damage().is_some() => (period / SOON).max(RECHECK_MIN),
+            _ if self.damage().is_some() => self.recheck_pause()?,
             _ if self.scrub.is_urgent => Duration::ZERO,
             None => period / SOON,
             Some(bytes) => share(period, bytes, self.table_bytes()),
@@ -178,7 +176,7 @@ impl Replica {
         match result {
             Ok(()) if is_recheck => {
                 if self.scrub.mark.suspect.take_if(|suspect| *suspect == from).is_some() {
-                    self.damage_has_gone();
+                    self.damage_has_gone(host);
                 }
             }
             Ok(()) => {

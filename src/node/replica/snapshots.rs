@@ -74,8 +74,12 @@ impl SnapshotState {
     }
 
     /// The last index that the latest snapshot covers.
-    fn index(&self) -> Index {
+    pub(super) fn index(&self) -> Index {
         self.latest.map_or(Index(0), |latest| latest.position.index)
+    }
+
+    pub(super) fn is_awaited_by(&self, peer: Incarnation) -> bool {
+        self.awaited_by.contains(&peer)
     }
 
     /// Marks the latest snapshot as unsendable. A transfer of an earlier one may fail late, and says nothing about the latest.
@@ -213,6 +217,10 @@ impl Replica {
     fn snapshot_due(&self) -> bool {
         if !self.snapshot.awaited_by.is_empty() && self.snapshot.may_begin() {
             return self.fills(self.map.applied().index);
+        }
+        let is_missing = |beyond| self.snapshot.index() <= beyond && beyond < self.map.applied_index();
+        if self.repair_requests.needs_snapshot_beyond.is_some_and(is_missing) {
+            return self.snapshot.may_begin();
         }
         if self.needs_tables() {
             let near = self.log_bound().is_some_and(|bound| self.is_log_near(bound, bound));
@@ -391,7 +399,8 @@ impl Replica {
         if self.raft.is_displaced(peer) {
             return self.raft.snapshot_sent(peer, Err(()));
         }
-        if self.resume_stream(peer, host) {
+        // The core learns the result of a repair's transfer as if it had asked for it.
+        if self.transfers.is_repairing(peer) || self.resume_stream(peer, host) {
             return;
         }
         let Some(snapshot) = self.snapshot.sound().filter(|latest| self.fills(latest.position.index)) else {

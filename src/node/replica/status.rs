@@ -119,7 +119,8 @@ impl Replica {
             waits_for: self
                 .membership
                 .waits_for(&self.raft)
-                .or_else(|| self.raft.is_in_startup_check().then(startup_wait)),
+                .or_else(|| self.raft.is_in_startup_check().then(startup_wait))
+                .or_else(|| self.damage_in_words().filter(|_| self.awaits_repair())),
             removed: configuration.closed.iter().map(|id| id.0).collect(),
             revoked: configuration.revoked.iter().copied().collect(),
             limits: self.raft.has_begun().then(|| *self.map.limits()),

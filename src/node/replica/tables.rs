@@ -276,16 +276,20 @@ impl Replica {
     }
 
     pub(super) fn retire(&mut self, tables: impl IntoIterator<Item = Table>) {
-        let before = self.tables.retired.len();
-        self.tables.retired.extend(tables);
-        self.tables.wants_sweep |= self.tables.retired.len() > before;
+        for table in tables {
+            // Two clones in the list would each wait for the other.
+            if !self.tables.retired.iter().any(|retired| retired.is(&table)) {
+                self.tables.retired.push(table);
+                self.tables.wants_sweep = true;
+            }
+        }
     }
 
     /// Starts the merges and the sweep that are due.
     #[inline]
     pub(super) fn tend_tables(&mut self, host: &mut impl Host) {
         if self.tables.has_files || self.tables.wants_sweep {
-            self.tend_repair();
+            self.tend_repair(host);
             self.sweep(host);
             self.start_merges(host);
         }

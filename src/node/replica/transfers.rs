@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use raftmap_storage::table::{Changes, Table};
-use raftmap_storage::types::{NodeId, SnapshotId};
+use raftmap_storage::types::{Index, NodeId, SnapshotId};
 
 use super::{Host, Job, Replica};
 use crate::node::snapshot::stream::Outgoing;
@@ -31,6 +31,8 @@ pub(super) struct Transfers {
     reports: BTreeMap<NodeId, TableReport>,
     /// The streams that are being sent, or were interrupted.
     streams: BTreeMap<NodeId, Stream>,
+    /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
+    sending: BTreeMap<Incarnation, bool>,
 }
 
 #[derive(Debug)]
@@ -56,6 +58,23 @@ impl Transfers {
         self.reports.values().any(|report| report.is_short_of_room)
     }
 
+    /// The connected members that await repair, and their applied indexes.
+    pub(super) fn damaged(&self) -> impl Iterator<Item = (NodeId, Index)> {
+        self.reports.iter().filter_map(|(peer, report)| Some((*peer, Index(report.damaged_at?))))
+    }
+
+    pub(super) fn is_damaged(&self, peer: NodeId) -> bool {
+        self.report_of(peer).damaged_at.is_some()
+    }
+
+    pub(super) fn is_sending_to(&self, peer: Incarnation) -> bool {
+        self.sending.contains_key(&peer)
+    }
+
+    pub(super) fn is_repairing(&self, peer: Incarnation) -> bool {
+        self.sending.get(&peer) == Some(&true)
+    }
+
     pub(super) fn tick(&mut self) {
         self.streams.retain(|_, stream| {
             stream.progress.1 = stream.progress.1.saturating_add(1);
@@ -68,7 +87,7 @@ impl Transfers {
         self.streams.retain(|_, stream| stream.snapshot != snapshot);
     }
 
-    /// This node no longer leads.
+    /// This node no longer leads, or a stream may have a damaged table.
     pub(super) fn drop_streams(&mut self) {
         self.streams.clear();
     }
@@ -79,11 +98,13 @@ impl Replica {
         let map_bytes = self.tables.sizes.map_bytes;
         let may_move = self.config.max_raft_state.is_some() && map_bytes < u64::MAX;
         let is_allowed = self.raft.settled_configuration().cluster_version.has_tables();
+        let is_sound = self.map.has_tables() && self.damage().is_none();
         TableReport {
-            base: self.tables.base().filter(|_| self.map.has_tables()).map_or(0, |index| index.0),
+            base: self.tables.base().filter(|_| is_sound).map_or(0, |index| index.0),
             map_bytes: if self.map.has_tables() { Some(0) } else { may_move.then_some(map_bytes) },
             disk_space: self.disk_space().filter(|_| is_allowed && self.may_have_tables()),
             is_short_of_room: self.map.has_tables() && self.is_short_of_room(),
+            damaged_at: self.awaits_repair().then(|| self.map.applied_index().0),
         }
     }
 
@@ -130,8 +151,18 @@ impl Replica {
             stream: Some(stream.outgoing.clone()),
             configuration: stream.configuration.clone(),
         });
+        let snapshot = stream.snapshot;
         streams.insert(peer.id, stream);
+        self.transfer_began(peer, snapshot);
         true
+    }
+
+    fn transfer_began(&mut self, peer: Incarnation, snapshot: SnapshotId) {
+        let is_repair = self.transfers.is_damaged(peer.id);
+        self.transfers.sending.insert(peer, is_repair);
+        if is_repair {
+            self.raft.snapshot_offered(peer.id, snapshot.position.index);
+        }
     }
 
     /// Sends `snapshot`, which is the latest.
@@ -151,6 +182,7 @@ impl Replica {
         let after = base.min(snapshot.position.index.0.saturating_sub(1));
         let Some(changes) = Changes::since(&tables, after).filter(|_| is_streamed) else {
             let term = self.soft.term;
+            self.transfer_began(peer, snapshot);
             return host.start(Job::SendSnapshot {
                 peer,
                 term,
@@ -174,6 +206,7 @@ impl Replica {
     }
 
     pub(super) fn snapshot_sent(&mut self, peer: Incarnation, result: Result<SnapshotId, ()>) {
+        self.transfers.sending.remove(&peer);
         let stream = self.transfers.streams.remove(&peer.id);
         match (result, stream) {
             (Ok(_), Some(stream)) if stream.outgoing.after() > 0 => self.counts.changes_sent += 1,

@@ -68,7 +68,7 @@ impl Replica {
     }
 
     fn check_leadership(&self) -> Result<(), Refusal> {
-        if self.soft.role != RoleKind::Leader {
+        if self.soft.role != RoleKind::Leader || self.awaits_repair() {
             return Err(self.not_leader());
         }
         if self.is_leaving_alone() {
@@ -234,6 +234,7 @@ impl Replica {
         // On a full disk no client can use a session or renew a TTL, so none expires.
         if self.soft.role == RoleKind::Leader
             && !self.is_disk_full()
+            && !self.awaits_repair()
             && self.expiry.is_entry_due(now, &self.map)
         {
             sometimes!("a leader moved log time on where nobody wrote");

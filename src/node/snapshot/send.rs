@@ -16,7 +16,7 @@ use crate::node::io::inbox::Lane;
 use crate::node::replica::Input;
 use crate::node::shared::Shared;
 use crate::node::stop::chain;
-use crate::node::tables::jobs::{Runner, stop_reason, stops_node};
+use crate::node::tables::jobs::{Runner, input_for};
 use crate::node::tables::threads::TableThreads;
 use crate::raft::Incarnation;
 use crate::raft::membership::configuration::ANY_DISK;
@@ -133,8 +133,8 @@ impl<F: Fs> Sending<F> {
             SendError::Load(LoadError::File(error)) if is_of_snapshot_file(error) => {
                 return self.spoiled(error);
             }
-            SendError::Load(LoadError::File(error)) if stops_node(error) => {
-                self.shared.stop_for(stop_reason(error))
+            SendError::Load(LoadError::File(error)) => {
+                let _stopping = input_for(error).map(|input| self.shared.inbox.push(Lane::Own, input));
             }
             SendError::Load(_) | SendError::Cancelled | SendError::Miscounted => {}
         }

@@ -24,7 +24,7 @@ use crate::node::format;
 use crate::node::io::state_files::{self, StateFiles};
 use crate::node::membership::files::{NotStored, StateFile};
 use crate::node::membership::{Found, Membership, Own, Settings};
-use crate::node::options::NodeOptions;
+use crate::node::options::{NodeOptions, Repair};
 use crate::node::replica::{BOOTSTRAP_HARD_STATE, LogGrowth, Replica, ReplicaConfig};
 use crate::node::stop::chain;
 use crate::node::tables::sizes::TableSizes;
@@ -418,6 +418,7 @@ fn replica_config(options: &NodeOptions, sizes: &Sizes) -> ReplicaConfig {
         tables: sizes.tables,
         no_lead: options.no_lead,
         scrub_period: Some(options.scrub_period).filter(|_| !options.is_read_only()),
+        repairs: options.repair == Repair::Auto,
     }
 }
 

@@ -177,7 +177,7 @@ pub fn input_for(error: &SnapshotError) -> Option<Input> {
 }
 
 /// Whether the disk has failed, or a file is damaged.
-pub fn stops_node(error: &SnapshotError) -> bool {
+fn stops_node(error: &SnapshotError) -> bool {
     error.is_final() || matches!(error, SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
 }
 

@@ -362,7 +362,13 @@ fn values_are_refused_while_no_quorum_has_room_for_its_merges() {
     memory[writer.leader] = 15 * MIB;
     writer.world.give_memory(memory);
     writer.put("key", 2_000).expect("it fits");
-    let report = TableReport { base: 1, map_bytes: Some(0), disk_space: Some(4_000), is_short_of_room: true };
+    let report = TableReport {
+        base: 1,
+        map_bytes: Some(0),
+        disk_space: Some(4_000),
+        is_short_of_room: true,
+        damaged_at: None,
+    };
     for (short, expected) in [(1, None), (2, Some(Refusal::NoSpace))] {
         let from = member((writer.leader + short) % 3).id;
         writer.world.step(writer.leader, Input::Link(PeerEvent::Note(from, Note::Tables(report))));

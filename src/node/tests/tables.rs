@@ -1,5 +1,6 @@
 //! Replicas whose maps have tables on model disks. The tests run the jobs, or hold them back.
 
+mod repair;
 mod scrub;
 
 use std::path::Path;
@@ -13,11 +14,13 @@ use super::*;
 use crate::kv::WriteBatch;
 use crate::node::replica::{Arrived, SLEEP_TICKS_MAX};
 use crate::node::snapshot::jobs::{self, Target};
+use crate::node::snapshot::receive::Arrivals;
 use crate::node::snapshot::tables::whole;
 use crate::node::tables::jobs::{Runner, TableEvent, TableJob};
 use crate::node::tables::sizes::TableSizes;
 use crate::raft::membership::request::AdminRequest;
 use crate::raft::{Append, entry};
+use crate::wire::peer::{Announcement, Offer};
 
 const DIR: &str = "/d";
 const CLUSTER: ClusterId = ClusterId([9; 16]);
@@ -180,6 +183,17 @@ impl Large {
                 let arrived =
                     Arrived { from, term, snapshot: *sent.id(), configuration, map, streamed_bytes: None };
                 self.world.step(peer.id.0 as usize - 1, Input::SnapshotArrived(arrived.into()));
+                inputs.push(Input::SnapshotSent { peer, result: Ok(snapshot) });
+            }
+            Job::SendSnapshot { peer, term, snapshot, stream: Some(stream), configuration, .. } => {
+                let length = stream.open(Reader::open(&fs, dir, &snapshot).unwrap(), || false).unwrap();
+                let announcement = Announcement { term, snapshot, membership: configuration.membership() };
+                let offer = Offer { announcement, changes_after: Some(stream.after()) }.encode().unwrap();
+                let (to, (fs, tables)) = (peer.id.0 as usize - 1, self.disks[peer.id.0 as usize - 1].clone());
+                let arrivals = Arrivals::new(fs, dir.into(), CLUSTER).with_tables(tables.into(), 0);
+                let mut arriving = arrivals.accept(member(at).id, &offer, length).unwrap();
+                arriving.chunk(&stream.read(0, length as usize, || false).unwrap()).unwrap();
+                self.world.step(to, Input::SnapshotArrived(arriving.finish().unwrap().into()));
                 inputs.push(Input::SnapshotSent { peer, result: Ok(snapshot) });
             }
             Job::Discard { .. } => {}

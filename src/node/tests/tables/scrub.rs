@@ -141,7 +141,7 @@ fn a_block_that_can_be_read_again_is_no_longer_damaged() {
     large.pass(PERIOD);
     assert!(large.replica(0).damage().is_some());
     large.flip(0, COLD);
-    large.pass(101);
+    large.pass(PERIOD + 101);
     assert_eq!((large.replica(0).damage(), large.world.nodes[0].1.scrub_mark.suspect), (None, None));
 }
 
