@@ -93,7 +93,7 @@ fn worlds_with_batched_transactions() {
     assert!(tally.worlds < 4 || tally.missed(usual.into_iter()).next().is_none());
 }
 
-/// Maps outgrow memory, on some members or on all, and the jobs on their tables end late or fail.
+/// Maps outgrow memory, on some members or on all, the jobs on their tables end late or fail, and tables are damaged.
 #[test]
 fn worlds_with_tables() {
     let tally = seeds("worlds_with_tables", TABLES, |nth| Setup::draw(Setup::nth_with_tables(nth)));
@@ -102,6 +102,7 @@ fn worlds_with_tables() {
         "a batch of entries failed to read a table",
         "a batch of entries went to a job",
         "a cold read waited for a reader",
+        "a damaged table was replaced",
         "a job on the tables outlasted an election timeout",
         "a job on the tables overtook another",
         "a map moved to tables",
@@ -109,6 +110,7 @@ fn worlds_with_tables() {
         "a node started on its tables",
         "a query went to a reader",
         "a scan jumped over removed pairs",
+        "a scrub found damage",
         "a snapshot for a member was written from tables",
         "a snapshot was loaded into a table",
         "a table was unlinked",
@@ -118,6 +120,13 @@ fn worlds_with_tables() {
     ];
     let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
     assert!(tally.worlds < TABLES || missed.is_empty(), "never met: {missed:?}");
+}
+
+/// Operators' mistakes and restores, on directories with tables.
+#[test]
+fn operator_worlds_with_tables() {
+    let setup = |nth: u64| Setup::draw(1_600 + 64 * (nth / 3) + [20, 60, 52][nth as usize % 3]);
+    seeds("operator_worlds_with_tables", 3, setup).print();
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.

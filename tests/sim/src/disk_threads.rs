@@ -11,7 +11,7 @@ use raftmap::storage::Recovered;
 use raftmap::storage::model::Cut;
 use raftmap::storage::snapshot::SnapshotError;
 use raftmap::storage::types::frame_len;
-use raftmap::wire::client::{Answer, Response};
+use raftmap::wire::client::{Answer, Refusal, Response};
 
 use crate::atlas::Harm;
 use crate::damage::is_segment;
@@ -296,9 +296,9 @@ impl World {
                 self.send_snapshot(at, peer, term, (snapshot, tables, stream), configuration.membership());
             }
             Job::Digest { client, id, image } => {
-                let digest = self.nodes[at].inspect(|| image.digest()).unwrap();
-                let answer = Answer::Digest { applied: image.applied().index, digest };
-                self.reply(at, client, Response { id, body: Ok(answer) });
+                let digest = self.nodes[at].unless_rotten(self.nodes[at].inspect(|| image.digest()));
+                let answer = digest.map(|digest| Answer::Digest { applied: image.applied().index, digest });
+                self.reply(at, client, Response { id, body: answer.ok_or(Refusal::Busy) });
             }
         }
     }
@@ -310,7 +310,8 @@ impl World {
         life.arrivals.drop_obsolete(index);
         // An image whose table was written at an earlier try has let go of its pairs.
         let has_pairs = !has_tables || image.frozen().is_some();
-        let digest = (self.setup.watched && has_pairs).then(|| node.inspect(|| image.digest()).unwrap());
+        let digest = (self.setup.watched && has_pairs).then(|| node.inspect(|| image.digest()));
+        let digest = digest.and_then(|digest| node.unless_rotten(digest));
         let inputs =
             with_fault(&node.disk, fault, || life.table_jobs.write_snapshot(node, image, configuration));
         for input in inputs {

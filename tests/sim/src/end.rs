@@ -167,6 +167,7 @@ impl World {
 
     pub fn look(&mut self) {
         self.end_changes();
+        self.undo_rot_beyond_repair();
         match self.settled() {
             Ok(()) => self.over = true,
             Err(why) => {
@@ -246,6 +247,7 @@ impl World {
                 return Err(format!("node {} still holds {held:?}, or has work: {busy}", node.id()));
             }
             node.tables_have_settled()?;
+            self.is_repaired(node)?;
             if life.replica.status().no_space {
                 return Err(format!("node {} calls its disk full, and it has room", node.id()));
             }
@@ -279,6 +281,7 @@ impl World {
             let node = &self.nodes[at];
             let Some(life) = &node.life else { panic!("node {} does not run at the end", node.id()) };
             let (applied, digest) = (life.replica.map().applied_index(), node.digest(life.replica.map()));
+            let digest = digest.expect("all damage is repaired");
             self.model.iter().for_each(|model| model.check(&life.replica.map().blocking()));
             self.must(self.keeps_little(at));
             let checked = self.watch.digest(node.id(), applied, digest);

@@ -151,6 +151,7 @@ impl World {
             return;
         }
         self.next_fault();
+        self.perhaps_rot();
         let kinds = kinds(&self.setup.faults, self.setup.nodes);
         self.strike(&kinds, |world, kind| {
             world.keep_backup();

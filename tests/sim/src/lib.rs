@@ -45,6 +45,7 @@ pub mod queue;
 pub mod reads;
 pub mod recipes;
 pub mod restore;
+pub mod rot;
 pub mod seeds;
 pub mod setup;
 pub mod shadow;

@@ -62,7 +62,9 @@ impl World {
             return self.crash_in_recovery(at);
         }
         if let Err(error) = self.nodes[at].open(self.now) {
-            if self.has_operator() && self.operator_sees_refusal(at, &error) {
+            if self.has_operator() && self.operator_sees_refusal(at, &error)
+                || self.rot_prevents_start(at, &error)
+            {
                 return;
             }
             assert!(self.nodes[at].excuse.is_given(), "node {} does not start: {error}", at + 1);
@@ -117,7 +119,7 @@ impl World {
         if life.replica.map().has_tables() {
             self.trace.sometimes("a node started on its tables");
         }
-        if applied.0 > 0 {
+        if let Some(digest) = digest.filter(|_| applied.0 > 0) {
             let checked = self.watch.digest(self.nodes[at].id(), applied, digest);
             self.must(checked);
         }
@@ -281,7 +283,8 @@ impl World {
         }
         // Without a cluster id a node cannot tell who else has that second log.
         let is_in_doubt = why.contains(BEGAN_ANEW) && self.nodes.iter().any(|node| node.was_emptied);
-        assert!(is_in_doubt || self.nodes[at].excuse.covers(why), "node {} stops by itself: {why}", at + 1);
+        let is_excused = self.nodes[at].excuse.covers(why) || self.rot_excuses_stop(at, why);
+        assert!(is_in_doubt || is_excused, "node {} stops by itself: {why}", at + 1);
         self.trace.sometimes("a node stopped by itself");
         self.die(at);
     }

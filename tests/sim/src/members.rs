@@ -278,7 +278,7 @@ impl World {
         // The cluster may have reached version 3 or 4 by now.
         node.third_from = if self.setup.third_from == u64::MAX { u64::MAX } else { 0 };
         (node.fourth_from, node.table_dice) = (0, self.setup.table_dice(at));
-        node.log_follows_map = self.setup.log_follows_map;
+        (node.log_follows_map, node.may_rot) = (self.setup.log_follows_map, self.setup.rots());
         node.join = self.machines().map(address).collect();
         node.says_short_hello = node.third_from > 0 && self.setup.short_hellos >> (at % 64) & 1 == 1;
         self.nodes.push(node);

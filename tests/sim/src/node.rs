@@ -62,6 +62,10 @@ pub struct Node {
     pub rebound: Option<Dice>,
     /// Draws the bounds of its tables: for its first life, and anew for some of the later ones.
     pub table_dice: Option<Dice>,
+    /// Its `--scrub-period`.
+    pub scrub_period: Option<Duration>,
+    /// The world damages tables.
+    pub may_rot: bool,
     /// Thousandths of true time.
     pub clock: u64,
     /// Usual time of a sync.
@@ -360,6 +364,8 @@ impl Node {
             inbox: Bounds::default(),
             rebound: None,
             table_dice: None,
+            scrub_period: None,
+            may_rot: false,
             clock,
             sync,
             slowness: 1,
@@ -478,6 +484,7 @@ impl Node {
             WantedRole::Vote { replacing: Some(NodeId(id)) } => options.replacing(id),
             WantedRole::Vote { replacing: None } => options,
         };
+        let options = self.scrub_period.into_iter().fold(options, NodeOptions::scrub_period);
         let options = if self.no_lead { options.no_lead() } else { options };
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
@@ -498,6 +505,7 @@ impl Node {
             && (self.lives == 0 || dice.below(4) == 0)
         {
             self.sizes.tables = crate::tables::draw_sizes(dice);
+            self.scrub_period = Some(Duration::from_millis(dice.pick(&[500, 2_000, 8_000])));
         }
         let opened = open::open_sized(&self.disk, &self.options(config), CLUSTER, &self.sizes);
         let opened = opened.map_err(|error| raftmap_error(&error))?;

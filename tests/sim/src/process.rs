@@ -112,6 +112,7 @@ impl World {
         if self.setup.tables.is_some() {
             node.disk.keep_trace();
         }
+        let awaited_repair = life.replica.awaits_repair();
         let ticks =
             life.ticker.step(clock, life.inbox.drain().unwrap_or_default(), &mut life.replica, &mut tray);
         let advanced = life.replica.advance(clock, &mut tray);
@@ -123,6 +124,15 @@ impl World {
             self.trace.sometimes("a follower synced a batch on the spot");
         }
         (tray.files, life.lent) = (None, tray.lent.take());
+        if life.replica.awaits_repair() {
+            assert!(life.lent.is_none(), "a node that awaits repair lends its map");
+            // It gives way, now and whenever it is elected.
+            let is_elected = tray
+                .others
+                .iter()
+                .any(|it| matches!(it, Effect::Changed(state) if state.role == RoleKind::Leader));
+            self.upsets += 2 * u64::from(!awaited_repair || is_elected);
+        }
         if self.setup.tables.is_some() {
             self.has_quota_by_disk |= life.replica.raft().configuration().named().count() == 1
                 || matches!(life.replica.quota().set_by, Some(QuotaSource::Disk { .. }));
@@ -208,7 +218,7 @@ impl World {
             if applied.0.is_multiple_of(seldom) {
                 let map = life.replica.map().clone();
                 let digest = self.nodes[at].digest(&map);
-                let checked = self.watch.digest(id, applied, digest);
+                let checked = digest.map_or(Ok(()), |digest| self.watch.digest(id, applied, digest));
                 self.must(checked);
             }
         }

@@ -11,8 +11,9 @@ use raftmap::storage::model::ModelFs;
 use raftmap::storage::snapshot::file_name;
 use raftmap::{MAX_RAFT_STATE_MIN, NodeConfig};
 
-use crate::damage::{files, spoil};
+use crate::damage::spoil;
 use crate::node::CLUSTER;
+use crate::tables::{files_and_tables, names};
 use crate::world::{Event, World};
 
 impl World {
@@ -30,6 +31,9 @@ impl World {
             "versions that lost members gave may come again"
         );
         self.trace.sometimes("a cluster was restored");
+
+        let is_source = |path: &PathBuf| !path.starts_with(self.nodes[0].dir());
+        disk.files().into_iter().filter(is_source).for_each(|path| disk.delete(&path));
 
         // The watch knows one log from its first entry on.
         (self.setup.watched, self.model) = (false, None);
@@ -65,8 +69,13 @@ impl World {
             let (left, dir) = (self.nodes[at].disk.kill(), PathBuf::from(format!("/left-{at}")));
             if at != whole {
                 spoil(&left, &mut self.aftermath);
+                if let Some(table) = names(&left).first().filter(|_| self.table_dice.below(2) == 0) {
+                    left.flip(&self.nodes[at].dir().join(table.to_string()), 9, 0);
+                }
+            } else if !names(&left).is_empty() {
+                self.trace.sometimes("a directory with tables was restored");
             }
-            for (path, bytes) in files(&left) {
+            for (path, bytes) in files_and_tables(&left) {
                 disk.put(&dir.join(path.file_name().expect("a file")), bytes);
             }
             dir

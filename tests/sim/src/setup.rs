@@ -245,8 +245,12 @@ impl Setup {
     /// Everything by the seed. One seed of four has an operator, one of eight has packs, one of eight tables, and one of 64 wrong addresses.
     pub fn draw(seed: u64) -> Self {
         // The lower seeds are those in which the known bugs are found.
-        if seed % 16 == 12 && seed > 1_600 {
-            return Self::with_restores(seed);
+        match seed % 64 {
+            _ if seed <= 1_600 => {}
+            60 => return Self::with_restores(seed).with_operators_tables(),
+            12 | 28 | 44 => return Self::with_restores(seed),
+            20 | 52 => return Self::with_operator(seed).with_operators_tables(),
+            _ => {}
         }
         if seed.is_multiple_of(4) {
             return Self::with_operator(seed);

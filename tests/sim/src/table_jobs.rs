@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::kv::{Image, StateMachine};
 use raftmap::node::replica::{Input, Job};
 use raftmap::node::snapshot::jobs::{self, Target};
-use raftmap::node::tables::jobs::{Runner, TableJob};
+use raftmap::node::tables::jobs::{Runner, TableEvent, TableJob};
 use raftmap::raft::membership::configuration::Configuration;
 use raftmap::storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap::storage::table::TableDir;
@@ -55,8 +55,16 @@ impl TableJobs {
         Self { dir, out: BTreeMap::new(), started: 0, reads_to_hang: 0, hanging: Vec::new() }
     }
 
+    /// Without the scrub, which never ends.
     pub fn count(&self) -> usize {
-        self.out.len()
+        let scrubs = |stage: &&Stage| {
+            matches!(
+                stage,
+                Stage::Started(Job::Tables(TableJob::Scrub { .. }))
+                    | Stage::Done(Input::Tables(TableEvent::Scrubbed(_)))
+            )
+        };
+        self.out.len() - self.out.values().filter(scrubs).count()
     }
 
     pub fn hanging(&self) -> usize {

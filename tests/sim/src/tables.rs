@@ -2,7 +2,7 @@
 //!
 //! Each member has tiny bounds of its own, or none, so the digests compare maps with different layers.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::kv::StateMachine;
@@ -10,7 +10,7 @@ use raftmap::node::snapshot::tables::{map_on, needs_tables};
 use raftmap::node::tables::sizes::TableSizes;
 use raftmap::storage::model::{Cut, ModelFs};
 use raftmap::storage::snapshot::Reader;
-use raftmap::storage::table::{BlockCache, Table, TableDir, TableName, cover};
+use raftmap::storage::table::{BlockCache, Table, TableDir, TableError, TableName, cover};
 
 use crate::dice::Dice;
 use crate::node::Node;
@@ -24,6 +24,8 @@ pub struct JobFaults {
     pub late: u64,
     /// Thousandths that meet a read error or a lack of space.
     pub failing: u64,
+    /// Thousandths of the other faults that come with a damaged table.
+    pub rotting: u64,
 }
 
 impl Setup {
@@ -32,17 +34,30 @@ impl Setup {
         seed % 8 == 3 && seed > 1_600
     }
 
+    /// Whether tables are damaged.
+    pub fn rots(&self) -> bool {
+        self.tables.is_some_and(|faults| faults.rotting > 0)
+    }
+
     /// The seed of the nth world with tables.
     pub fn nth_with_tables(nth: u64) -> u64 {
         1_603 + 8 * nth
+    }
+
+    /// The same world of an operator at cluster version 4, with maps that outgrow memory.
+    #[must_use]
+    pub fn with_operators_tables(self) -> Self {
+        let max_raft_state = self.max_raft_state.or(Some(16_000));
+        Self { tables: Some(JobFaults::default()), third_from: 0, fourth_from: 0, max_raft_state, ..self }
     }
 
     /// The same at cluster version 4, with maps that outgrow memory. In one world of four a node begins alone.
     pub(crate) fn with_tables(mut self) -> Self {
         let mut dice = Dice::new(self.seed, "tables");
         let (late, failing) = (dice.pick(&[0, 3, 20]), dice.pick(&[0, 10, 50]));
-        self.tables = Some(JobFaults { late, failing });
-        (self.third_from, self.fourth_from, self.short_hellos, self.restores) = (0, 0, 0, false);
+        let rotting = Dice::new(self.seed, "rot").pick(&[0, 100, 400]);
+        self.tables = Some(JobFaults { late, failing, rotting });
+        (self.third_from, self.fourth_from, self.short_hellos) = (0, 0, 0);
         self.max_raft_state = self.max_raft_state.or(Some(16_000));
         self.faults.full_disk |= dice.below(3) == 0;
         self.load.keys *= dice.pick(&[1, 4, 16]);
@@ -74,7 +89,7 @@ pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
         readers: dice.pick(&[1, 2, 4]),
         batch_keys: dice.pick(&[1, 4, 1_024]),
         amplifying_writes: 16,
-        scrub_bytes: 700,
+        scrub_bytes: dice.pick(&[700, 1 << 20]),
         follows_memory: false,
         merges: true,
     }
@@ -82,6 +97,13 @@ pub fn draw_sizes(dice: &mut Dice) -> TableSizes {
 
 fn name_of(path: &Path) -> Option<TableName> {
     TableName::parse(path.file_name()?.to_str()?)
+}
+
+/// The files that count, and the tables.
+pub fn files_and_tables(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
+    let tables = disk.files().into_iter().filter(|path| name_of(path).is_some());
+    let tables = tables.filter_map(|path| disk.peek(&path).map(|bytes| (path, bytes)));
+    crate::damage::files(disk).into_iter().chain(tables).collect()
 }
 
 /// The tables that a disk lists.
@@ -95,9 +117,14 @@ impl Node {
         self.disk.with_faults([], check)
     }
 
-    /// The digest of the running node's map.
-    pub fn digest(&self, map: &StateMachine) -> [u8; 32] {
-        self.inspect(|| map.digest()).unwrap_or_else(|error| panic!("{}: {error:?}", self.id()))
+    /// The digest of the running node's map. `None`: a table is damaged.
+    pub fn digest(&self, map: &StateMachine) -> Option<[u8; 32]> {
+        self.unless_rotten(self.inspect(|| map.digest()))
+    }
+
+    /// What a check has read from the node's tables, unless the world may have damaged them.
+    pub fn unless_rotten<T>(&self, read: Result<T, TableError>) -> Option<T> {
+        read.inspect_err(|error| assert!(self.may_rot && error.is_damage(), "{}: {error:?}", self.id())).ok()
     }
 
     /// Since the disk's trace began, only the replica has run.
@@ -150,9 +177,10 @@ impl World {
         }
         let (id, index) = (node.id(), snapshot.position.index);
         let tables = TableDir::new(disk, node.dir(), disk_id, BlockCache::new(0)).open_cover(index.0);
-        let tables = tables.unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
+        let Some(tables) = node.unless_rotten(tables.map_err(TableError::from)) else { return };
         let map = map_on(&reader, tables).unwrap_or_else(|error| panic!("{id} after a power cut: {error}"));
-        let checked = self.watch.digest(id, index, map.digest().expect("the disk is well"));
+        let Some(digest) = node.unless_rotten(map.digest()) else { return };
+        let checked = self.watch.digest(id, index, digest);
         self.must(checked);
         self.trace.sometimes("tables were read as a power cut would leave them");
     }

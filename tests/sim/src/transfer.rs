@@ -10,7 +10,7 @@ use raftmap::node::snapshot::jobs::LoadError;
 use raftmap::node::snapshot::receive::{Arriving, Refused};
 use raftmap::node::snapshot::stream::{Outgoing, SendError};
 use raftmap::node::snapshot::tables::whole;
-use raftmap::node::tables::jobs::{stop_reason, stops_node};
+use raftmap::node::tables::jobs::input_for;
 use raftmap::raft::Incarnation;
 use raftmap::raft::membership::configuration::ANY_DISK;
 use raftmap::storage::model::ModelFs;
@@ -127,12 +127,10 @@ impl World {
 
     fn sending_failed(&mut self, at: usize, error: SendError) {
         match error {
-            SendError::Load(LoadError::File(error)) if stops_node(&error) => {
-                self.push(at, Input::Failed(stop_reason(&error)));
-            }
-            SendError::Load(LoadError::File(_)) => {
-                self.trace.sometimes("a snapshot for a member could not be written");
-            }
+            SendError::Load(LoadError::File(error)) => match input_for(&error) {
+                Some(input) => self.push(at, input),
+                None => self.trace.sometimes("a snapshot for a member could not be written"),
+            },
             error => panic!("{}: its tables do not fit its snapshot: {error}", self.nodes[at].id()),
         }
     }
@@ -146,8 +144,10 @@ impl World {
         match whole((&node.disk, node.dir()), own, tables, || false) {
             Ok(whole) => {
                 let whole = whole.expect("nothing cancels it");
-                let checked = self.watch.snapshot(node.id(), *whole.id(), false);
-                self.must(checked);
+                if self.setup.watched {
+                    let checked = self.watch.snapshot(node.id(), *whole.id(), false);
+                    self.must(checked);
+                }
                 return Some(whole);
             }
             Err(error) => self.sending_failed(at, error.into()),

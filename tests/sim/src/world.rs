@@ -235,6 +235,8 @@ pub struct World {
     pub latencies: Dice,
     /// How the jobs on tables fare.
     pub table_dice: Dice,
+    /// The tables that were damaged.
+    pub rotten: Vec<crate::rot::Rotten>,
     /// The quota has followed the disks: the voters all may have tables.
     pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.
@@ -436,7 +438,7 @@ impl World {
             node.fourth_from = if setup.fourth_from == u64::MAX { 0 } else { setup.fourth_from };
             node.says_short_hello = setup.short_hellos >> at & 1 == 1;
             node.rebound = setup.rebound.then(|| Dice::new(seed, &format!("bounds {at}")));
-            node.table_dice = setup.table_dice(at);
+            (node.table_dice, node.may_rot) = (setup.table_dice(at), setup.rots());
             node.ahead = setup.offsets.get(at).copied().unwrap_or_default();
             if setup.sabotage == Some(Sabotage::LyingDisks) {
                 let effect = Effect::SyncLied(seed);
@@ -470,6 +472,7 @@ impl World {
             disks: Dice::new(seed, "disks"),
             latencies: Dice::new(seed, "disk times"),
             table_dice: Dice::new(seed, "table jobs"),
+            rotten: Vec::new(),
             has_quota_by_disk: false,
             nemesis: Dice::new(seed, "nemesis"),
             aftermath: Dice::new(seed, "aftermath"),

@@ -195,6 +195,9 @@ impl World {
             "restore takes {clusters:?} for {parent:?}"
         );
         self.trace.sometimes("a cluster was restored");
+        if sources.iter().all(|(source, _)| !crate::tables::names(source).is_empty()) {
+            self.trace.sometimes("a directory with tables was restored");
+        }
         let volume = Volume { parent, is_restored: true, has_begun: true, ..Volume::default() };
         let mut mounted = Some((restored, volume));
         let mut mount = |world: &mut Self, at| {

@@ -152,7 +152,8 @@ impl World {
         let configuration = raft.configuration_at(committed).cloned();
         let map = life.replica.map();
         let digest = (map.applied_index() > life.applied && map.applied_index().0.is_multiple_of(16))
-            .then(|| map.digest().unwrap());
+            .then(|| self.nodes[at].digest(map))
+            .flatten();
         let applied = map.applied_index();
         if has_begun && !self.nodes[at].volume.has_begun {
             self.note_beginning(at);

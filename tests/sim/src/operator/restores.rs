@@ -19,11 +19,12 @@ use raftmap::{ClusterUuid, MAX_RAFT_STATE_MIN, NodeConfig};
 
 use super::slips::Line;
 use super::{Slip, Volume};
-use crate::damage::{copied, files};
+use crate::damage::copied;
 use crate::dice::Dice;
 use crate::node::CLUSTER;
 use crate::setup::{Setup, address, place};
 use crate::shadow::Shadow;
+use crate::tables::{files_and_tables, names};
 use crate::world::World;
 
 /// Siblings that have dialled each other have settled which one goes on by then.
@@ -75,14 +76,15 @@ impl World {
         let applied = replica.map().applied_index();
         let configuration = replica.raft().configuration_at(applied).filter(|_| applied.0 > 1)?;
         disk.create_dir_all(dir).expect("the disk is well");
-        let backup = jobs::write(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
+        let write = || jobs::write(&disk, dir, CLUSTER, &replica.map().image(), configuration, None);
+        let backup = self.nodes[at].inspect(write);
         Some(Source(disk, dir.join(file_name(backup.expect("the disk is well").position))))
     }
 
     /// A copy of a machine's data directory.
     pub fn directory_of(&mut self, at: usize) -> Source {
         let disk = ModelFs::new(self.disks.number());
-        for (path, bytes) in files(&self.nodes[at].disk.kill()) {
+        for (path, bytes) in files_and_tables(&self.nodes[at].disk.kill()) {
             if path.parent() == Some(self.nodes[at].dir()) {
                 disk.put(&Path::new(SOURCE).join(path.file_name().expect("a file")), bytes);
             }
@@ -91,15 +93,18 @@ impl World {
     }
 
     /// The machine is stopped, its volume goes onto the shelf, and it gets one that is restored from `source`: or else an empty one.
-    pub fn restore_on(&mut self, at: usize, Source(disk, path): &Source) {
+    pub fn restore_on(&mut self, at: usize, Source(source, path): &Source) {
         self.stop(at);
         self.shelve(at);
-        let disk = copied(disk, self.disks.number());
+        let disk = copied(source, self.disks.number());
         let Ok(found) = look_on(disk.clone(), std::slice::from_ref(path)) else { return };
         let (node, parent) = (&self.nodes[at], found.cluster_id());
         let config =
             NodeConfig { max_raft_state: Some(MAX_RAFT_STATE_MIN), peers: [].into(), ..node.config.clone() };
         found.restore(&node.advertising(config.into()), AcceptLostWrites).expect("the disk is well");
+        if !names(source).is_empty() {
+            self.trace.sometimes("a directory with tables was restored");
+        }
         let restored = ModelFs::new(self.disks.number());
         for path in disk.files().into_iter().filter(|path| path.starts_with(node.dir())) {
             restored.put(&path, disk.peek(&path).unwrap_or_default());
