@@ -262,7 +262,7 @@ class Run:
 
     def join(self, raftmap: Raftmap, link: str, length: int) -> Result:
         def written() -> int:
-            return max(int(node["counters"]["node_writes"]) for node in raftmap.nodes().values())
+            return sum(int(node["counters"]["node_writes"]) for node in raftmap.nodes().values())
 
         def add_member() -> None:
             raftmap.start(NEW)
