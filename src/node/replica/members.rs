@@ -71,7 +71,7 @@ impl Replica {
         }
         // A later check requires at least as much as an earlier one, so none ends before the oldest.
         while let Some((check, _)) = self.member_requests.running.front() {
-            let tolerates = match self.raft.tolerance(check) {
+            let tolerates = match self.raft.tolerance_without(check, &self.damaged_members()) {
                 Tolerance::Pending => return,
                 Tolerance::Voters(voters) => u32::try_from(voters).ok(),
                 Tolerance::NotLeader => None,

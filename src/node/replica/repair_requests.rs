@@ -27,6 +27,12 @@ struct Attempts {
 }
 
 impl Replica {
+    /// The members that await repair, this one included. Their logs fill up, and their maps are no copy to rely on.
+    pub(super) fn damaged_members(&self) -> Vec<NodeId> {
+        let own = self.awaits_repair().then(|| self.membership.id());
+        self.transfers.damaged().map(|(id, _)| id).chain(own).collect()
+    }
+
     /// Takes the next step for each member that awaits repair. For each tick.
     pub(super) fn serve_repair_requests(&mut self, host: &mut impl Host) {
         let may_serve = self.soft.role == RoleKind::Leader && !self.awaits_repair();

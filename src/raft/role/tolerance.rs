@@ -4,12 +4,12 @@
 //! voter counts only if it
 //!
 //! - has answered a heartbeat that was sent after the check began, with the disk id that the configuration records,
-//! - has not reported a stuck disk in its latest answer, and
+//! - has not reported a stuck disk in its latest answer, nor a damaged table, and
 //! - has acknowledged everything that was committed when the check began, and the newest configuration.
 //!
 //! The leader counts itself by its own disk. A deposed leader gets no such answers from a quorum, and counts 0.
 
-use raftmap_storage::types::{Index, Term};
+use raftmap_storage::types::{Index, NodeId, Term};
 
 use super::leader::Leader;
 use super::progress::{Progress, Sending};
@@ -63,8 +63,15 @@ impl Raft {
 
     /// The result of `check`. Ask again after further inputs while it is pending.
     pub fn tolerance(&self, check: &VoterCheck) -> Tolerance {
+        self.tolerance_without(check, &[])
+    }
+
+    /// As [`tolerance`](Self::tolerance), if the `damaged` members count as failed.
+    pub fn tolerance_without(&self, check: &VoterCheck, damaged: &[NodeId]) -> Tolerance {
         match &self.role {
-            Role::Leader(leader) if check.term == self.core.term() => leader.tolerance(&self.core, check),
+            Role::Leader(leader) if check.term == self.core.term() => {
+                leader.tolerance(&self.core, check, damaged)
+            }
             Role::Leader(_) | Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
                 Tolerance::NotLeader
             }
@@ -73,7 +80,7 @@ impl Raft {
 }
 
 impl Leader {
-    fn tolerance(&self, core: &Core, check: &VoterCheck) -> Tolerance {
+    fn tolerance(&self, core: &Core, check: &VoterCheck, damaged: &[NodeId]) -> Tolerance {
         let (configured_at, configuration) = core.configurations.newest();
         // A voter that lacks the newest configuration would need the quorum of an older one to elect a leader.
         let required = check.committed.max(configured_at);
@@ -95,6 +102,7 @@ impl Leader {
         {
             return Tolerance::Pending;
         }
+        let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
         let incoming = spare(configuration.voters(), counts);
         Tolerance::Voters(if configuration.is_joint() {
             incoming.min(spare(configuration.outgoing(), counts))

@@ -188,3 +188,23 @@ fn members_that_are_all_damaged_refuse_clients_and_say_why() {
         assert!(why.starts_with("/d/table-") && why.ends_with("restore a backup"), "{why}");
     }
 }
+
+#[test]
+fn a_damaged_voter_counts_as_failed_and_is_not_made_the_leader() {
+    let mut large = Large::three();
+    let [follower, _] = large.followers();
+    let tolerates = |large: &mut Large| match large.world.call(large.leader, Ask::Members) {
+        Ok(Answer::Members(members)) => members.tolerates,
+        other => panic!("{other:?}"),
+    };
+    large.damage(follower);
+    large.pass_with_reports(20);
+    assert_eq!(tolerates(&mut large), Some(0));
+    let refused =
+        large.world.call(large.leader, Ask::AdminRequest(AdminRequest::Lead(Some(member(follower).id))));
+    assert!(format!("{refused:?}").contains("has a damaged table"), "{refused:?}");
+    let transfer = large.transfer();
+    large.run(large.leader, transfer);
+    large.check_repaired();
+    assert_eq!(tolerates(&mut large), Some(1));
+}
