@@ -87,3 +87,20 @@ async fn a_member_with_enough_memory_keeps_no_tables_and_a_voter_that_is_down_ke
     nodes.wait_equal().await;
     assert!(counter(&nodes, 1, "map_tables_now").await > 0);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_joins_a_large_map_of_cluster_version_3_never_loads_it_into_memory() {
+    let mut nodes = Nodes::prepare(2);
+    nodes.configs.values_mut().for_each(|config| config.peers.clear());
+    nodes.spawn_with(1, |options| options.max_protocol(3)).await;
+    put(&nodes, 0..KEYS / 2, 1).await;
+    nodes.shutdown(1).await;
+    spawn(&mut nodes, 1, LITTLE).await;
+    eventually("a table", async || counter(&nodes, 1, "map_tables_now").await > 0).await;
+
+    let first = nodes.address(1);
+    nodes.spawn_with(2, |options| options.memory(LITTLE).join([first.into()])).await;
+    eventually("the map", async || nodes[2].node.node_status().await.unwrap().pairs == KEYS as u64 / 2).await;
+    let tables = nodes[2].node.metrics().await.unwrap().tables();
+    assert_eq!(tables.map(|tables| tables.flushes), Some(0));
+}

@@ -6,8 +6,8 @@ use super::pending::{Origin, ReadWaiter};
 use super::rounds::{Queued, Writes};
 use super::{Asker, ClientId, Host, Job, Replica};
 use crate::kv::{self, KEY_BYTES_MAX, Owner, WriteBatch};
-use crate::raft::RoleKind;
-use crate::raft::membership::request::{AdminError, AdminRequest};
+use crate::raft::membership::request::{AdminError, AdminRequest, Joiner};
+use crate::raft::{RoleKind, Version};
 use crate::wire::client::{Answer, Ask, Refusal, Request, Response};
 
 impl Replica {
@@ -140,6 +140,19 @@ impl Replica {
         }
     }
 
+    /// Whether this leader is alone with tables, and has yet to raise the cluster version, as after a restore of an earlier
+    /// release's backup. Until then a joiner may have no tables, and would load the whole map whatever its memory.
+    fn would_send_map_into_memory(&self, joiner: &Joiner) -> bool {
+        self.raft
+            .soft_state()
+            .leader
+            .is_some_and(|leader| leader == self.raft.status().id && leader != joiner.incarnation.id)
+            && self.is_alone()
+            && self.needs_tables()
+            && self.raft.max_protocol().min(joiner.max_protocol).has_tables()
+            && !self.raft.configuration().cluster_version.has_tables()
+    }
+
     fn admin_request(&mut self, admin_request: &AdminRequest, host: &impl Host) -> Result<Answer, Refusal> {
         if let AdminRequest::Lead(Some(to)) = admin_request
             && self.refuses_as_leader(*to)
@@ -155,6 +168,14 @@ impl Replica {
             let why =
                 format!("node {to} has a damaged table: wait until it is repaired, or name another node");
             return Err(Refusal::AdminRequest(AdminError::Refused(why)));
+        }
+        if let AdminRequest::Join(joiner) = admin_request
+            && self.would_send_map_into_memory(joiner)
+        {
+            // Its tables have ended the way back already.
+            self.raft.skip_probation(Version::V4);
+            let waits_for = "cluster version 4, which a map that is larger than memory needs";
+            return Err(Refusal::AdminRequest(AdminError::UnderWay { waits_for: waits_for.into() }));
         }
         if let AdminRequest::Revoke(key) = admin_request
             && self.soft.role == RoleKind::Leader

@@ -387,9 +387,16 @@ impl Replica {
 
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have
     /// them too, or the receiver could mistake an earlier incarnation of its node id for itself.
+    /// And once the cluster version allows tables, the snapshot's must too if a member needs them to load it.
     fn fills(&self, index: Index) -> bool {
-        self.configuration_at(index).cluster_version.has_dynamic_membership()
-            || self.raft.configuration().cluster_version.has_static_membership()
+        let version = self.configuration_at(index).cluster_version;
+        let is_too_large = || {
+            self.raft.settled_configuration().cluster_version.has_tables()
+                && self.transfers.is_any_smaller_than(self.map.footprint())
+        };
+        (version.has_dynamic_membership()
+            || self.raft.configuration().cluster_version.has_static_membership())
+            && (version.has_tables() || !is_too_large())
     }
 
     /// Sends the latest snapshot, or one that is taken for this member.

@@ -75,6 +75,11 @@ impl Transfers {
         self.sending.get(&peer) == Some(&true)
     }
 
+    /// Whether a member cannot keep a map of this size in memory.
+    pub(super) fn is_any_smaller_than(&self, map_bytes: u64) -> bool {
+        self.reports.values().any(|report| report.map_bytes.is_some_and(|most| most < map_bytes))
+    }
+
     pub(super) fn tick(&mut self) {
         self.streams.retain(|_, stream| {
             stream.progress.1 = stream.progress.1.saturating_add(1);
