@@ -279,7 +279,7 @@ impl Map {
         /// How large the map is, and the size at which writes that grow it are refused.
         timed fn quota() -> Result<Quota>;
         /// Sets the quota in bytes, and returns once that is on disk. `None` restores the default, which follows from the disk,
-        /// or in a cluster from the voters' memory.
+        /// or in a cluster from the smallest voter's.
         timed fn set_quota(bytes: Option<u64>) -> Result<(), MemberError>;
         /// The members of the cluster and their state, as the leader knows them.
         timed fn members() -> Result<Members>;

@@ -46,8 +46,8 @@ impl Clerk {
         }
     }
 
-    /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, derived from the voters' memory,
-    /// or from the disk of a node that is alone.
+    /// Sets the quota in bytes, and returns once that is committed. `None` restores the default, which follows the smallest
+    /// voter's disk.
     /// A quota of 1 freezes the map's size; any other must have room for a key, which takes 65 bytes.
     ///
     /// ```

@@ -27,7 +27,7 @@ pub enum AdminRequest {
     Lead(Option<NodeId>),
     /// The key of a certificate is revoked.
     Revoke([u8; 32]),
-    /// The map has this quota in bytes; `None`: the automatic quota, derived from the voters' memory.
+    /// The map has this quota in bytes; `None`: the automatic quota, derived from the voters' disks or memory.
     Quota(Option<u64>),
 }
 
