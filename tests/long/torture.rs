@@ -15,6 +15,14 @@ fn every_slip_takes_hold_and_loses_nothing() {
 }
 
 #[test]
+fn damaged_tables_are_repaired_under_kills_and_lose_nothing() {
+    let json = torture_passes(3, "--clients 2 --faults kill,damage --seed 1");
+    for name in ["written_min", "merges_min", "cold_reads_min", "bulk_reads", "damage_repaired"] {
+        assert!(json["tables"][name].as_u64() > Some(0), "{name}: {json}");
+    }
+}
+
+#[test]
 fn a_stall_of_all_nodes_is_no_problem_to_the_demo() {
     let temp = tempfile::tempdir().unwrap();
     let demo = Running::start(&mut command(&temp, "demo --seconds 10 --kill-every 9s"));

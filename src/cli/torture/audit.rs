@@ -19,7 +19,7 @@ use super::clients::Shared;
 use super::cluster::answers;
 use super::cluster::nodes::{Nodes, leader_of};
 use super::ledger::{Ledger, Unwritable};
-use super::settings::{LOG_MAX, MEMORY_MAX, PAIR_BYTES, SETTLE_TIMEOUT, disk_max};
+use super::settings::{BULK_DISK_MAX, LOG_MAX, MEMORY_MAX, PAIR_BYTES, SETTLE_TIMEOUT, disk_max};
 use super::tally::{Problem, Tally};
 
 const POLL: Duration = Duration::from_millis(50);
@@ -275,7 +275,7 @@ pub(crate) async fn within_bounds(
     patience: Duration,
     tally: &mut Tally,
 ) -> Result<(), Problem> {
-    let disk_bound = disk_max(map_bytes);
+    let disk_bound = disk_max(map_bytes) + if nodes.are_small() { BULK_DISK_MAX } else { 0 };
     for (id, status) in all_statuses(nodes, patience).await? {
         let log = status.raft_state_bytes;
         if !tally.log.holds(log, LOG_MAX) {

@@ -20,16 +20,26 @@ pub(crate) enum Kind {
     Replace,
     /// Operator mistakes with volumes, copies, addresses and command lines
     Slip,
+    /// Bytes of a member's table are flipped; implies --large
+    Damage,
 }
 
 impl Kind {
     /// In the order of the table in docs/torture.md.
-    pub(crate) const ALL: [Self; 7] =
-        [Self::Kill, Self::Stop, Self::Partition, Self::Disk, Self::Wipe, Self::Replace, Self::Slip];
+    pub(crate) const ALL: [Self; 8] = [
+        Self::Kill,
+        Self::Stop,
+        Self::Partition,
+        Self::Disk,
+        Self::Wipe,
+        Self::Replace,
+        Self::Slip,
+        Self::Damage,
+    ];
 
-    /// Whether this fault destroys a member's data directory.
+    /// Whether this fault destroys a member's data directory, or may make the member give it up.
     pub(crate) fn loses_disks(self) -> bool {
-        matches!(self, Self::Wipe | Self::Replace)
+        matches!(self, Self::Wipe | Self::Replace | Self::Damage)
     }
 
     /// Whether a fault of kind `other` must wait until one of this kind has ended. Faults of one kind never overlap, and no
@@ -51,6 +61,7 @@ impl fmt::Display for Kind {
             Self::Wipe => "wipe",
             Self::Replace => "replace",
             Self::Slip => "slip",
+            Self::Damage => "damage",
         })
     }
 }
@@ -85,6 +96,9 @@ pub(crate) enum Sort {
     WipeLeader,
     ReplaceOne,
     ReplaceLeader,
+    DamageRunning,
+    DamageLeader,
+    DamageStopped,
     Slip(Slip),
 }
 
@@ -135,7 +149,7 @@ impl Slip {
 
 impl Sort {
     /// All variants except slips.
-    const TIMED: [Self; 27] = [
+    const TIMED: [Self; 30] = [
         Self::KillOne,
         Self::KillLeader,
         Self::KillMajority,
@@ -163,6 +177,9 @@ impl Sort {
         Self::WipeLeader,
         Self::ReplaceOne,
         Self::ReplaceLeader,
+        Self::DamageRunning,
+        Self::DamageLeader,
+        Self::DamageStopped,
     ];
 
     /// The variant's kind, and its name within that kind.
@@ -195,6 +212,9 @@ impl Sort {
             Self::WipeLeader => (Kind::Wipe, "leader"),
             Self::ReplaceOne => (Kind::Replace, "one"),
             Self::ReplaceLeader => (Kind::Replace, "leader"),
+            Self::DamageRunning => (Kind::Damage, "running"),
+            Self::DamageLeader => (Kind::Damage, "leader"),
+            Self::DamageStopped => (Kind::Damage, "stopped"),
             Self::Slip(slip) => (Kind::Slip, slip.name()),
         }
     }
@@ -221,6 +241,7 @@ impl Sort {
                 | Self::Deaf
                 | Self::WipeLeader
                 | Self::ReplaceLeader
+                | Self::DamageLeader
         )
     }
 

@@ -9,6 +9,7 @@ use raftmap::net::relay::{Counts, Weather};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
+use self::damage::Damage;
 use self::in_turn::Killed;
 use self::refill::Refill;
 use super::catalogue::{Kind, Sort};
@@ -16,7 +17,7 @@ use super::clients::Shared;
 use super::cluster::nodes::{Nodes, leader_of};
 use super::network::Network;
 use super::plan::Act;
-use super::settings::{BALLAST, DISK_QUOTA, NO_SPACE_EXIT};
+use super::settings::{BALLAST, DISK_QUOTA, DISK_QUOTA_LARGE, NO_SPACE_EXIT};
 use super::tally::{Fall, Problem, Tally};
 use crate::cli::terminal::signals::Signal;
 
@@ -62,6 +63,8 @@ pub(crate) struct Faults<'a> {
     asleep: Option<Instant>,
     /// The member that lost its data directory and is not a voter again yet.
     refill: Option<Refill>,
+    /// The table that is damaged and not replaced yet.
+    damage: Option<Damage>,
     /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
     active: BTreeSet<Kind>,
 }
@@ -77,6 +80,7 @@ enum Step {
     EndRecovery(Recovering),
     SeeBack(Killed),
     SeeFilled,
+    SeeRepaired,
     Look,
 }
 
@@ -119,6 +123,7 @@ impl<'a> Faults<'a> {
             weather: None,
             asleep: None,
             refill: None,
+            damage: None,
             active: BTreeSet::new(),
         }
     }
@@ -165,7 +170,8 @@ impl<'a> Faults<'a> {
         let doubtful: Vec<u64> = std::mem::take(&mut self.doubtful).into_iter().collect();
         self.kill(&doubtful).await?;
         self.start(&self.nodes.ids())?;
-        self.await_filled().await
+        self.await_filled().await?;
+        self.await_repaired().await
     }
 
     fn plan(&mut self, at: Instant, step: Step) {
@@ -218,6 +224,10 @@ impl<'a> Faults<'a> {
             Step::EndRecovery(recovering) => self.end_recovery(recovering).await,
             Step::SeeBack(killed) => self.see_back(killed).await,
             Step::SeeFilled => self.see_filled().await,
+            Step::SeeRepaired => {
+                self.see_repaired().await;
+                Ok(())
+            }
             Step::Look => {
                 self.plan(Instant::now() + LOOK, Step::Look);
                 Ok(())
@@ -231,9 +241,14 @@ impl<'a> Faults<'a> {
             return Ok(());
         }
         let leader = self.leader().await;
+        // Before a node takes its counters along.
+        if self.nodes.are_small() && self.active.is_empty() {
+            self.tally.tables.look(self.nodes).await;
+        }
         self.look()?;
         let may_begin = match act.sort.kind() {
             Kind::Wipe | Kind::Replace => self.may_lose(act.sort, leader).await,
+            Kind::Damage => self.may_damage(&act, leader).await?,
             Kind::Kill | Kind::Stop | Kind::Partition | Kind::Disk | Kind::Slip => {
                 !act.in_turn || leader.is_some()
             }
@@ -264,6 +279,7 @@ impl<'a> Faults<'a> {
             }
             Kind::Disk => self.begin_full(&act, leader, end),
             Kind::Wipe | Kind::Replace => self.begin_loss(act, leader).await,
+            Kind::Damage => self.begin_damage(&act, leader).await,
             Kind::Slip => Err(format!("`{}` was planned among other faults", act.sort)),
         }
     }
@@ -479,7 +495,8 @@ impl<'a> Faults<'a> {
     /// Puts a file into a node's directory that takes up all of its quota.
     fn fill(&mut self, id: u64) -> Result<(), Problem> {
         let path = self.nodes.directory(id).join(BALLAST);
-        let filled = File::create(&path).and_then(|file| file.set_len(DISK_QUOTA));
+        let quota = if self.nodes.are_small() { DISK_QUOTA_LARGE } else { DISK_QUOTA };
+        let filled = File::create(&path).and_then(|file| file.set_len(quota));
         filled.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
         self.full.insert(id);
         Ok(())
@@ -510,6 +527,7 @@ impl<'a> Faults<'a> {
     }
 }
 
+mod damage;
 mod in_turn;
 mod refill;
 #[cfg(test)]

@@ -3,12 +3,14 @@
 //! be rechecked.
 
 mod audit;
+mod bulk;
 pub(crate) mod catalogue;
 mod clients;
 pub(super) mod cluster;
 pub(super) mod demo;
 mod faults;
 mod invariants;
+mod large;
 pub(crate) mod ledger;
 mod network;
 mod plan;
@@ -59,6 +61,9 @@ With `slip`, each cycle starts with an operator mistake: unmounted volumes, a re
 and others. This adds to the run time. With `slip` alone, each cycle plays all ten mistakes, which takes over a minute.
 An even seed bootstraps the cluster with --join and `init`, an odd one with --peers.
 
+With --large, the nodes get little and unequal memory, and the map outgrows it: most nodes keep it in tables on disk.
+`damage` then flips bytes in a table of one member at a time, which must find and repair that by itself.
+
 Every operation is recorded in the ledger (--history); a write is synced there before it is sent. `raftmap check FILE`
 rechecks a ledger. By default it is next to the nodes' directories, and deleted with them if a run without --dir passes.
 
@@ -73,6 +78,7 @@ Examples:
   raftmap torture --nodes 5 --minutes 30 --clients 16 --history history.jsonl --json
   raftmap torture --faults kill,partition --seed 7
   raftmap torture --faults kill,wipe,replace --minutes 10
+  raftmap torture --large --faults kill,stop,partition,disk,wipe,replace,slip,damage --minutes 20
   raftmap torture --faults slip --minutes 1
   for run in 1 2 3; do raftmap torture --minutes 30 --tally tally.json; done";
 
@@ -89,9 +95,12 @@ pub(crate) struct Args {
     /// Number of clients, each with one operation in flight
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
-    /// Faults to inject. Default: kill, stop, partition and disk, plus slip in a run of a minute or more
+    /// Faults to inject. Default: kill, stop, partition and disk, plus slip in a run of a minute or more, and damage with --large
     #[arg(long, value_parser = kinds(), value_delimiter = ',')]
     faults: Vec<Option<Kind>>,
+    /// Make the map outgrow the nodes' memory
+    #[arg(long)]
+    large: bool,
     /// Write the ledger to this new file, outside the nodes' directories. Default: next to them, and kept only if they are
     #[arg(long, value_name = "FILE")]
     history: Option<PathBuf>,
@@ -138,7 +147,9 @@ fn kinds() -> impl TypedValueParser<Value = Option<Kind>> {
 impl Args {
     fn asked(&self) -> Result<BTreeSet<Kind>, Failure> {
         if self.faults.is_empty() {
-            return Ok(USUAL.into_iter().chain((self.minutes >= SLIPS_FROM).then_some(Kind::Slip)).collect());
+            let (slip, damage) =
+                ((self.minutes >= SLIPS_FROM).then_some(Kind::Slip), self.large.then_some(Kind::Damage));
+            return Ok(USUAL.into_iter().chain(slip).chain(damage).collect());
         }
         let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
         if named.is_empty() || named.contains(&None) {
@@ -179,7 +190,9 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let place = Place::new(args.dir.as_deref(), "raftmap-torture-")?;
     let (history, seed) = (args.history(&place)?, args.seed()?);
     let line = if seed.is_multiple_of(2) { Line::Join } else { Line::Peers };
-    let report = Report { seed, nodes: args.nodes, clients: args.clients, asked, line, ..Report::default() };
+    let is_large = args.large || asked.contains(&Kind::Damage);
+    let report =
+        Report { seed, nodes: args.nodes, clients: args.clients, asked, is_large, line, ..Report::default() };
     let mut report = play(report, args.minutes, place.path(), &history).await?;
     if let Some(path) = &args.tally {
         match Totals::add_to(path, &report) {

@@ -229,6 +229,7 @@ impl Plan {
             Kind::Stop if self.random.below(4) == 0 => (length / 5, length / 3),
             Kind::Stop => (length / 100, length / 6),
             Kind::Partition => (length / 20, length / 5),
+            Kind::Damage => (length / 10, length / 6),
             Kind::Disk => (length / 6, length / 4),
             Kind::Wipe | Kind::Replace | Kind::Slip => (length / 4, length / 3),
         };

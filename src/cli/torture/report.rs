@@ -24,6 +24,8 @@ pub(crate) struct Report {
     pub(crate) nodes: u64,
     pub(crate) clients: u64,
     pub(crate) asked: BTreeSet<Kind>,
+    /// Whether the map outgrows the nodes' memory.
+    pub(crate) is_large: bool,
     /// The members' command line, and so how the cluster was bootstrapped.
     pub(crate) line: Line,
     pub(crate) ran: Duration,
@@ -66,6 +68,13 @@ impl Report {
     /// Why the run is inconclusive even if it found no problem: too few faults took effect, or too little was checked.
     pub(crate) fn says_nothing(&self) -> Option<String> {
         let tally = &self.tally;
+        if self.is_large && tally.tables.written() == 0 {
+            return Some("no node wrote a table".into());
+        }
+        if self.asked.contains(&Kind::Damage) && tally.fired_of(Kind::Damage) == 0 {
+            let damaged = tally.tables.damaged;
+            return Some(format!("none of {damaged} damaged tables was found and repaired"));
+        }
         if let Some(kind) = self.asked.iter().find(|kind| tally.fired_of(**kind) == 0) {
             return Some(format!("no fault of the kind `{}` took effect", kind));
         }
@@ -140,6 +149,7 @@ impl Report {
             "nodes": self.nodes,
             "clients": self.clients,
             "faults": self.asked.iter().map(Kind::to_string).collect::<Vec<_>>(),
+            "tables": self.is_large.then(|| tally.tables.json()),
             "bootstrap": if self.line == Line::Join { "init" } else { "peers" },
             "cluster_id": tally.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),
@@ -170,6 +180,7 @@ impl Report {
             "wiped": by_sort(Kind::Wipe),
             "replaced": by_sort(Kind::Replace),
             "slips": by_sort(Kind::Slip),
+            "damage": by_sort(Kind::Damage),
             "refused_starts": tally.refused_starts,
             "datagrams": {
                 "sent": datagrams.came,
@@ -236,6 +247,9 @@ impl Report {
                 sorts.map(|(name, count)| format!("{count} {}", name.replace('_', " "))).collect();
             let kind_name = kind.to_string();
             writeln!(text, "{kind_name:<12}{}: {}", tally.fired_of(*kind), sorts.join(", "))?;
+        }
+        if self.is_large {
+            write!(text, "{}", tally.tables)?;
         }
         if !tally.recipes.is_empty() {
             let judged: Vec<String> =
@@ -398,6 +412,19 @@ mod tests {
         not_passed(|report| report.tally.cycles = 0, "no cycle was checked");
         not_passed(|report| report.tally.idle_cycles = 3, "3 of 20 cycles acknowledged fewer than 50");
         not_passed(|report| report.tally.checks.answers.unknown = 6, "6 of 5000 checks were inconclusive");
+    }
+
+    #[test]
+    fn a_large_run_needs_tables_and_a_repair() {
+        not_passed(|report| report.is_large = true, "no node wrote a table");
+        let mut large = Report { is_large: true, ..well() };
+        large.tally.tables.add(1, None, [1; 5]);
+        assert!(large.passed() && large.json()["tables"]["written_min"] == 1, "{large}");
+        large.asked.insert(Kind::Damage);
+        (large.tally.tables.damaged, large.tally.tables.damage_found) = (2, 1);
+        not_passed(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
+        large.tally.fired.insert(Sort::DamageStopped, 1);
+        assert!(large.passed() && large.to_string().contains("2 damaged, 1 found"), "{large}");
     }
 
     #[test]

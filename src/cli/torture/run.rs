@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::audit::{self, Auditor, CYCLES_OPEN};
+use super::bulk::{Bulk, Working};
 use super::catalogue::{Kind, Slip, Sort};
 use super::clients::{Client, Shared, Work, cycle_of};
 use super::cluster::nodes::{Line, Nodes};
@@ -25,7 +26,7 @@ use super::ledger::{Ledger, LedgerThread};
 use super::network::Network;
 use super::plan::{Act, Plan};
 use super::report::{ACKNOWLEDGED_MIN, Report};
-use super::settings::{SERVE, SETTLE_TIMEOUT};
+use super::settings::{SERVE, SERVE_LARGE, SETTLE_TIMEOUT};
 use super::slips::Stage;
 use super::tally::{Problem, Tally};
 use super::workloads::Recipes;
@@ -71,6 +72,8 @@ struct Workload {
     /// The clients for transactions, mirrors and locks.
     builders: [Clerk; 2],
     auditor: Auditor,
+    /// With `--large`, between cycles.
+    bulk: Option<Bulk>,
     plan: Plan,
 }
 
@@ -113,7 +116,10 @@ impl Play {
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
         screen.now(&format!("starting {} nodes", self.report.nodes));
         let nodes = Nodes::new(&self.course.dir, self.report.nodes).map_err(|error| cannot(&error))?;
-        let nodes = self.nodes.insert(nodes.with_settings(&SERVE));
+        let nodes = self.nodes.insert(match self.report.is_large {
+            true => nodes.with_settings(&SERVE_LARGE).on_machines(seed),
+            false => nodes.with_settings(&SERVE),
+        });
         let network = match self.report.asked.contains(&Kind::Partition) {
             true => Network::between(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => Network::direct(),
@@ -127,8 +133,15 @@ impl Play {
         let shared = self.shared.clone();
         let addresses = network.addresses(nodes);
         self.network = Some(network);
-        let workload =
+        let mut workload =
             workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
+        if self.report.is_large {
+            screen.now("making the map outgrow the nodes' memory");
+            let clerk =
+                Clerk::connect(&addresses, &ConnectOptions::default()).map_err(|error| cannot(&error))?;
+            workload.bulk = Some(Bulk::load(&clerk, seed, &self.shared).await?);
+            self.report.tally.tables.look(nodes).await;
+        }
         let ended = self.cycles(workload).await;
         screen.now("checking");
         let written = finish(ledger_thread).await;
@@ -176,6 +189,7 @@ impl Play {
     ) -> Result<(), Problem> {
         let (screen, shared, load) = (self.shared.screen, self.shared.clone(), self.course.load);
         let working = workload.begin(cycle, SETTLE_TIMEOUT);
+        let bulk = workload.bulk.take().map(Bulk::work);
         let (begun, ends) = (Instant::now(), self.course.kill_every.is_some());
         let recipes = Recipes::new(&workload.builders, cycle, shared.clone(), SETTLE_TIMEOUT);
         let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
@@ -201,6 +215,8 @@ impl Play {
         let history = workload.collect(working).await?;
         let books = self.judge_books(recipes).await;
         let built = self.report.tally.went_well(books);
+        let bulk = self.judge_bulk(bulk).await.map(|bulk| workload.bulk = bulk);
+        let built = self.report.tally.went_well(bulk) && built;
         let acknowledged = self.count(&history);
         let (rested, verdict) = self.judge(&mut workload.auditor, history, since).await?;
         screen.tell(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
@@ -243,6 +259,13 @@ impl Play {
         books.judge()
     }
 
+    async fn judge_bulk(&mut self, working: Option<Working>) -> Result<Option<Bulk>, Problem> {
+        let Some(working) = working else { return Ok(None) };
+        let mut bulk = working.end().await?;
+        bulk.audit(&mut self.report.tally.tables).await?;
+        Ok(Some(bulk))
+    }
+
     /// Counts a cycle's operations, and returns how many were acknowledged.
     fn count(&mut self, history: &History) -> u64 {
         let tally = &mut self.report.tally;
@@ -273,6 +296,10 @@ impl Play {
         tally.write_batches = tally.write_batches.max(nodes.counted("node_write_batches").await);
         tally.span_transactions = tally.span_transactions.max(nodes.counted("node_span_transactions").await);
         tally.turn_commits = tally.turn_commits.max(nodes.counted("node_turn_commits").await);
+        if nodes.are_small() {
+            let with_tables = tally.tables.look(nodes).await;
+            tally.tables.mixed_cycles += u64::from(rested && (1..nodes.running()).contains(&with_tables));
+        }
         tally.cycles += 1;
         Ok((rested, verdict))
     }
@@ -390,7 +417,7 @@ fn workload(
     };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
     let auditor = Auditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
-    Ok(Workload { shared, clients, builders: [clerk()?, clerk()?], auditor, plan })
+    Ok(Workload { shared, clients, builders: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 
 async fn finish(thread: LedgerThread) -> Result<(), Problem> {

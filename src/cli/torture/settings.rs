@@ -13,10 +13,29 @@ pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 pub(crate) const SERVE: [&str; 6] =
     ["--max-raft-state", "256KiB", "--limit-value", "16KiB", "--disk-quota", "64MiB"];
 
+/// The same with `--large`. The quota of the map follows the disk, and a scrub passes several times in a cycle.
+pub(crate) const SERVE_LARGE: [&str; 8] = [
+    "--max-raft-state",
+    "256KiB",
+    "--limit-value",
+    "16KiB",
+    "--disk-quota",
+    "256MiB",
+    "--scrub-period",
+    "5s",
+];
+/// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
+pub(crate) const MEMORY_SMALL: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
+pub(crate) const MEMORY_ROOMY: u64 = 256 << 20;
+/// The [bulk](super::bulk) has 12 MiB at first, and an eighth less once its deletes and puts balance.
+pub(crate) const BULK_KEYS: u64 = 6_000;
+pub(crate) const BULK_VALUE_MAX: u64 = 4 << 10;
+
 /// The values in [`SERVE`], in bytes.
 const MAX_RAFT_STATE: u64 = 256 << 10;
 const VALUE_MAX: u64 = 16 << 10;
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
+pub(crate) const DISK_QUOTA_LARGE: u64 = 256 << 20;
 
 /// The file that uses up the quota of a node's data directory.
 pub(crate) const BALLAST: &str = "ballast";
@@ -43,6 +62,9 @@ pub(crate) fn disk_max(map_bytes: u64) -> u64 {
     2 * MAX_RAFT_STATE + MORE_SEGMENTS * segment + SNAPSHOTS * (map_bytes + MORE_MAP)
 }
 
+/// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
+pub(crate) const BULK_DISK_MAX: u64 = 5 * BULK_KEYS * (BULK_VALUE_MAX / 2 + PAIR_BYTES);
+
 /// The bound on a node's peak memory: several times the usual 40 MB.
 pub(crate) const MEMORY_MAX: u64 = 128 << 20;
 
@@ -59,6 +81,7 @@ mod tests {
         };
         assert_eq!(told("--max-raft-state"), MAX_RAFT_STATE);
         assert_eq!((told("--limit-value"), told("--disk-quota")), (VALUE_MAX, DISK_QUOTA));
+        assert_eq!((&SERVE_LARGE[..5], size::parse(SERVE_LARGE[5])), (&SERVE[..5], Ok(DISK_QUOTA_LARGE)));
     }
 
     #[test]

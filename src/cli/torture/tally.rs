@@ -7,6 +7,7 @@ use raftmap::ClusterUuid;
 use raftmap::check::{Checks, History, Operation, Outcome, Verdict};
 
 use super::catalogue::{Kind, Sort};
+use super::large::TableUse;
 
 /// The most problem messages that are kept, and the most finding messages.
 const PROBLEMS_MAX: usize = 50;
@@ -68,6 +69,8 @@ pub(crate) struct Tally {
     /// The same of the transactions that nodes applied from spans, and of those that were committed in a turn.
     pub(crate) span_transactions: u64,
     pub(crate) turn_commits: u64,
+    /// All zero without `--large`.
+    pub(crate) tables: TableUse,
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Summed over all histories.

@@ -130,17 +130,18 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
-        let [kills, pauses, partitions, full, wiped, replaced, slips] =
+        let [kills, pauses, partitions, full, wiped, replaced, slips, damaged] =
             Kind::ALL.map(|kind| self.fired(kind));
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),
         };
         let slips = if slips == 0 { String::new() } else { format!(", {slips} slips") };
+        let damaged = if damaged == 0 { String::new() } else { format!(", {damaged} damaged tables") };
         writeln!(
             f,
             "all runs    {passed} of {runs} passed, {minutes:.1} minutes; {kills} kills, {pauses} pauses, {partitions} \
-             partitions and bad links, {full} full disks{gone}{slips}"
+             partitions and bad links, {full} full disks{gone}{slips}{damaged}"
         )?;
         write!(
             f,

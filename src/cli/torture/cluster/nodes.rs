@@ -19,6 +19,7 @@ use tokio::process::{Child, Command};
 use crate::cli::random::{Random, fresh_seed};
 use crate::cli::terminal::output::LISTENS;
 use crate::cli::terminal::signals::{self, Signal};
+use crate::cli::torture::large::Machines;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
@@ -51,6 +52,8 @@ pub(crate) struct Nodes {
     dir: PathBuf,
     /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
+    /// With `--large`, their memories.
+    machines: Option<Machines>,
     members: BTreeMap<u64, Member>,
     /// Holding a TCP port of the same number keeps other runs from choosing it.
     reserved: Vec<TcpListener>,
@@ -93,7 +96,7 @@ impl Nodes {
             said_before: 0,
         };
         let members = addresses.iter().map(|(id, address)| (*id, member(address))).collect();
-        Ok(Self { dir: dir.to_owned(), settings: Vec::new(), members, reserved })
+        Ok(Self { dir: dir.to_owned(), settings: Vec::new(), machines: None, members, reserved })
     }
 
     /// Sets extra `serve` arguments for all nodes.
@@ -101,11 +104,29 @@ impl Nodes {
         Self { settings: settings.iter().map(|setting| (*setting).to_owned()).collect(), ..self }
     }
 
+    /// Gives each node a `--memory`.
+    pub(crate) fn on_machines(self, seed: u64) -> Self {
+        Self { machines: Some(Machines::new(seed, &self.ids())), ..self }
+    }
+
+    /// Whether the map is to outgrow the nodes' memory.
+    pub(crate) fn are_small(&self) -> bool {
+        self.machines.is_some()
+    }
+
+    /// Draws a node's `--memory` anew, if it has one.
+    pub(crate) fn renew_machine(&mut self, id: u64) {
+        self.machines.iter_mut().for_each(|machines| machines.renew(id));
+    }
+
     /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
     /// only each other.
     pub(crate) fn elsewhere(&self, dir: &Path) -> io::Result<Self> {
-        let mut nodes =
-            Self { settings: self.settings.clone(), ..Self::new(dir, self.members.len() as u64)? };
+        let mut nodes = Self {
+            settings: self.settings.clone(),
+            machines: self.machines.clone(),
+            ..Self::new(dir, self.members.len() as u64)?
+        };
         nodes.set_line(&self.ids(), Line::Join);
         Ok(nodes)
     }
@@ -194,6 +215,7 @@ impl Nodes {
             .args(["--listen", &member.address.to_string()])
             .args(member.arguments(id))
             .args(&self.settings)
+            .args(self.machines.iter().filter_map(|all| Some(format!("--memory={}B", all.memory(id)?))))
             .arg("--exit-with-stdin")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -222,10 +244,18 @@ impl Nodes {
 
     /// Whether a node has logged this text since its latest start.
     pub(crate) fn has_said(&self, id: u64, words: &str) -> bool {
+        self.has_said_since(id, self.members.get(&id).map_or(0, |member| member.said_before), words)
+    }
+
+    /// Whether a node has logged this text since its log file had `before` bytes.
+    pub(crate) fn has_said_since(&self, id: u64, before: u64, words: &str) -> bool {
         let said = fs::read(self.log_path(id)).unwrap_or_default();
-        let before = self.members.get(&id).map_or(0, |member| member.said_before as usize);
-        let said = String::from_utf8_lossy(said.get(before..).unwrap_or_default()).into_owned();
-        said.contains(words)
+        String::from_utf8_lossy(said.get(before as usize..).unwrap_or_default()).contains(words)
+    }
+
+    /// The size of a node's log file.
+    pub(crate) fn log_bytes(&self, id: u64) -> u64 {
+        fs::metadata(self.log_path(id)).map_or(0, |metadata| metadata.len())
     }
 
     /// Sends SIGKILL to a node and waits until it is gone.
@@ -307,12 +337,17 @@ impl Nodes {
     }
 
     /// The sum of a counter over the running nodes, since their latest starts.
-    pub(crate) async fn counted(&self, name: &'static str) -> u64 {
+    pub(crate) async fn counted(&self, name: &str) -> u64 {
+        self.counters().await.values().filter_map(|counters| counters.get(name)).sum()
+    }
+
+    /// The counters of each running node that responds.
+    pub(crate) async fn counters(&self) -> BTreeMap<u64, BTreeMap<String, u64>> {
         let ask = |address| async move {
             let metrics = raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_WAIT).await;
-            metrics.ok()?.counters.get(name).copied()
+            Some(metrics.ok()?.counters)
         };
-        self.ask_all(ask).await.values().sum()
+        self.ask_all(ask).await
     }
 
     async fn ask_all<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> BTreeMap<u64, T>

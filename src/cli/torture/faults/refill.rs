@@ -42,12 +42,13 @@ impl Refill {
     }
 }
 
+pub(super) fn all_vote(members: &Members) -> bool {
+    members.members.iter().all(|member| member.role == MemberRole::Voter && member.disk.is_some())
+}
+
 impl Faults<'_> {
     /// Whether the cluster can lose a member: all members are voters, and none is joining or leaving.
     pub(super) async fn may_lose(&self, sort: Sort, leader: Option<u64>) -> bool {
-        let all_vote = |members: &Members| {
-            members.members.iter().all(|member| member.role == MemberRole::Voter && member.disk.is_some())
-        };
         sort.hits(leader) && self.members().await.is_some_and(|members| all_vote(&members))
     }
 
@@ -69,6 +70,7 @@ impl Faults<'_> {
             }
             Ok(()) | Err(_) => {}
         }
+        self.nodes.renew_machine(node);
         if sort.kind() == Kind::Replace {
             self.nodes.move_away(node).map_err(|error| format!("cannot replace node {node}: {error}"))?;
         }
@@ -120,7 +122,7 @@ impl Faults<'_> {
     }
 
     /// The membership according to the leader.
-    async fn members(&self) -> Option<Members> {
+    pub(super) async fn members(&self) -> Option<Members> {
         let clerk = Clerk::connect(&self.nodes.addresses(), &ConnectOptions::default()).ok()?;
         clerk.with_deadline(ASKED).members().await.ok()
     }

@@ -1,0 +1,253 @@
+//! The *bulk* of a run with `--large`: pairs that make the map outgrow the nodes' memory, and keep their tables busy.
+//!
+//! Each writer owns a range of keys, and has one operation in flight. So it knows what each of its keys must hold, and checks
+//! every read against that. These operations are not in the ledger.
+
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use raftmap::{Clerk, Command, Error, Keys, Reads};
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+
+use super::clients::Shared;
+use super::cluster::answers;
+use super::large::TableUse;
+use super::settings::{BULK_KEYS, BULK_VALUE_MAX, SETTLE_TIMEOUT};
+use super::tally::Problem;
+use crate::cli::random::Random;
+
+const WRITERS: u64 = 4;
+/// The most keys of a scan under load.
+const SCAN_KEYS: u64 = 20;
+const DEADLINE: Duration = Duration::from_secs(3);
+/// Between two operations of a writer: usually, and after a failure or during a slip.
+const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
+
+/// What a key holds: the value that follows from this stamp, or nothing.
+type Stamp = Option<u64>;
+
+/// All writers, between two cycles.
+pub(super) struct Bulk(Vec<Writer>);
+
+/// The writers during a cycle.
+pub(super) struct Working(JoinSet<Result<Writer, Problem>>);
+
+struct Writer {
+    clerk: Clerk,
+    shared: Arc<Shared>,
+    random: Random,
+    model: Model,
+    reads: u64,
+    writes: u64,
+}
+
+/// What one writer's keys may hold.
+struct Model {
+    numbers: Range<u64>,
+    /// Each key's latest acknowledged write.
+    stamps: Vec<Stamp>,
+    /// The writes whose outcome stayed unknown, by key. They may take effect at any time.
+    doubtful: Vec<(u64, Stamp)>,
+}
+
+impl Bulk {
+    /// Stores all pairs.
+    ///
+    /// # Errors
+    /// The cluster has not taken them in time.
+    pub(super) async fn load(clerk: &Clerk, seed: u64, shared: &Arc<Shared>) -> Result<Self, Problem> {
+        let (patient, begun) = (clerk.with_deadline(SETTLE_TIMEOUT), Instant::now());
+        // The quota is that of the nodes' memory until the leader has heard of their disks.
+        while let Err(error) = patient.load((0..BULK_KEYS).map(|it| (key(it), value(it, 0)))).await {
+            if begun.elapsed() > SETTLE_TIMEOUT {
+                return Err(format!("cannot make the map outgrow the nodes' memory: {error}"));
+            }
+            sleep(PAUSE.1).await;
+        }
+        let writer = |number: u64| Writer {
+            clerk: clerk.with_deadline(DEADLINE),
+            shared: shared.clone(),
+            random: Random::branch(seed, u64::MAX - 4 - number),
+            model: Model::new(number * BULK_KEYS / WRITERS..(number + 1) * BULK_KEYS / WRITERS),
+            reads: 0,
+            writes: 0,
+        };
+        Ok(Self((0..WRITERS).map(writer).collect()))
+    }
+
+    /// Overwrites, deletes and reads until the clients are told to stop.
+    pub(super) fn work(self) -> Working {
+        Working(self.0.into_iter().map(Writer::work).collect())
+    }
+
+    /// Reads all keys of a healed cluster, and counts the cycle's operations.
+    ///
+    /// # Errors
+    /// A key is wrong, or cannot be read.
+    pub(super) async fn audit(&mut self, used: &mut TableUse) -> Result<(), Problem> {
+        for writer in &mut self.0 {
+            let (clerk, all) = (writer.clerk.with_deadline(SETTLE_TIMEOUT), writer.model.numbers.clone());
+            let read = writer.scan(&clerk, all).await?;
+            read.map_err(|error| format!("cannot read the bulk keys after healing: {error}"))?;
+            used.bulk_reads += std::mem::take(&mut writer.reads);
+            used.bulk_writes += std::mem::take(&mut writer.writes);
+        }
+        Ok(())
+    }
+}
+
+impl Working {
+    /// # Errors
+    /// A read was wrong, or a write's outcome stayed unknown.
+    pub(super) async fn end(mut self) -> Result<Bulk, Problem> {
+        let mut writers = Vec::new();
+        while let Some(ended) = self.0.join_next().await {
+            writers.push(ended.map_err(|error| format!("a client ended early: {error}"))??);
+        }
+        Ok(Bulk(writers))
+    }
+}
+
+impl Writer {
+    async fn work(mut self) -> Result<Self, Problem> {
+        while !self.shared.stopped() {
+            let is_served = self.operate().await?.is_ok();
+            sleep(if is_served && !self.shared.is_slow() { PAUSE.0 } else { PAUSE.1 }).await;
+        }
+        Ok(self)
+    }
+
+    /// The outer error ends the run, and the inner one is the cluster's right under faults.
+    async fn operate(&mut self) -> Result<raftmap::Result<()>, Problem> {
+        let Range { start, end } = self.model.numbers;
+        let number = start + self.random.below(end - start);
+        // Any member may answer the second kind, from its own tables.
+        let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.below(2) as usize]);
+        match self.random.below(100) {
+            0..35 => {
+                let stamp = self.random.next();
+                self.write(number, Some(stamp)).await
+            }
+            35..40 => self.write(number, None).await,
+            40..50 => self.scan(&reader, number..end.min(number + SCAN_KEYS)).await,
+            _ => match reader.get(key(number)).await {
+                Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
+                Err(error) => Ok(Err(error)),
+            },
+        }
+    }
+
+    async fn write(&mut self, number: u64, stamp: Stamp) -> Result<raftmap::Result<()>, Problem> {
+        let command = match stamp {
+            Some(stamp) => Command::Put { key: key(number).into(), value: value(number, stamp).into() },
+            None => Command::Delete { key: key(number).into() },
+        };
+        let mut stopped = None;
+        let more = || {
+            let is_over =
+                self.shared.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT;
+            (!is_over).then_some(DEADLINE)
+        };
+        let written = match self.clerk.write(command).await {
+            Err(Error::Unknown(pending)) => answers::resolve(pending, more).await,
+            known => known,
+        };
+        match written {
+            Ok(_) => {
+                self.writes += 1;
+                self.model.set(number, stamp);
+            }
+            Err(Error::Unknown(_)) => return Err(format!("a write of {} stayed unresolved", key(number))),
+            Err(Error::SessionExpired) => self.model.doubtful.push((number, stamp)),
+            Err(_) => {}
+        }
+        Ok(written.map(drop))
+    }
+
+    async fn scan(&mut self, clerk: &Clerk, numbers: Range<u64>) -> Result<raftmap::Result<()>, Problem> {
+        let mut pairs = match clerk.pairs(Keys::range(key(numbers.start)..key(numbers.end))).into_vec().await
+        {
+            Ok(pairs) => pairs.into_iter().peekable(),
+            Err(error) => return Ok(Err(error)),
+        };
+        for number in numbers {
+            let found = pairs.next_if(|pair| pair.key == key(number));
+            self.check(number, found.as_ref().map(|pair| &pair.value[..]))?;
+        }
+        match pairs.next() {
+            Some(pair) => Err(format!("a scan has found {:?} out of its place", pair.key)),
+            None => Ok(Ok(())),
+        }
+    }
+
+    fn check(&mut self, number: u64, found: Option<&[u8]>) -> Result<(), Problem> {
+        self.reads += 1;
+        self.model.check(number, found)
+    }
+}
+
+impl Model {
+    fn new(numbers: Range<u64>) -> Self {
+        Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, doubtful: Vec::new() }
+    }
+
+    fn set(&mut self, number: u64, stamp: Stamp) {
+        self.stamps[(number - self.numbers.start) as usize] = stamp;
+    }
+
+    fn check(&self, number: u64, found: Option<&[u8]>) -> Result<(), Problem> {
+        let written = self.stamps[(number - self.numbers.start) as usize];
+        let doubtful = self.doubtful.iter().filter(|(key, _)| *key == number).map(|(_, stamp)| *stamp);
+        let content = |stamp: Stamp| stamp.map(|stamp| value(number, stamp));
+        if doubtful.chain([written]).any(|stamp| content(stamp).as_deref() == found) {
+            return Ok(());
+        }
+        let words = |value: Option<&[u8]>| match value {
+            Some(value) => format!("{} bytes from {:02x?} on", value.len(), value.get(..8).unwrap_or(value)),
+            None => "nothing".into(),
+        };
+        let (found, written) = (words(found), words(content(written).as_deref()));
+        Err(format!("{} holds {found}, but its last write left {written}", key(number)))
+    }
+}
+
+fn key(number: u64) -> String {
+    format!("bulk/{number:06}")
+}
+
+/// Half of the values lie in a table's blocks, and the others apart from them.
+fn value(number: u64, stamp: u64) -> Vec<u8> {
+    let mut random = Random::branch(stamp, number);
+    let words = 1 + random.below(BULK_VALUE_MAX / 8);
+    (0..words).flat_map(|_| random.next().to_le_bytes()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_key_holds_its_last_write_or_a_doubtful_one() {
+        let mut model = Model::new(10..13);
+        model.set(10, Some(5));
+        model.set(11, None);
+        model.doubtful.push((12, None));
+        let mut flipped = value(10, 5);
+        *flipped.last_mut().unwrap() ^= 1;
+        for (number, found, is_right) in [
+            (10, Some(value(10, 5)), true),
+            (10, Some(value(10, 0)), false),
+            (10, Some(value(11, 5)), false),
+            (10, Some(flipped), false),
+            (10, None, false),
+            (11, None, true),
+            (11, Some(value(11, 0)), false),
+            (12, Some(value(12, 0)), true),
+            (12, None, true),
+        ] {
+            assert_eq!(model.check(number, found.as_deref()).is_ok(), is_right, "{number}: {found:?}");
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! The `damage` fault: bytes of one member's table are flipped. The member must notice, and have its map back without help. No
+//! other member loses data until then.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raftmap::storage::os::OsFs;
+use raftmap::storage::table::{TableName, cover};
+use tokio::time::{Instant, sleep};
+
+use super::{Faults, Step};
+use crate::cli::random::Random;
+use crate::cli::torture::catalogue::{Kind, Sort};
+use crate::cli::torture::plan::Act;
+use crate::cli::torture::settings::SETTLE_TIMEOUT;
+use crate::cli::torture::tally::Problem;
+
+/// The interval of checks whether the damage is repaired.
+const LOOK: Duration = Duration::from_millis(250);
+/// The most consecutive bytes that are flipped.
+const FLIPPED_MAX: u64 = 8;
+/// So many bytes at a table's end belong to its footer, which a start reads.
+const FOOTER_BYTES: u64 = 32;
+
+/// A damaged table.
+#[derive(Debug)]
+pub(super) struct Damage {
+    node: u64,
+    sort: Sort,
+    table: Flipped,
+    /// The size of the node's log file before the damage.
+    said_before: u64,
+    since: Instant,
+    is_found: bool,
+    /// Once the table is gone: the commit index that the node must apply.
+    wanted: Option<u64>,
+}
+
+#[derive(Debug)]
+struct Flipped {
+    name: TableName,
+    path: PathBuf,
+    /// While it is open, no other file gets its inode.
+    file: File,
+    offset: u64,
+}
+
+impl Flipped {
+    /// Flips bytes in one of the directory's current tables. `None`: it has none, or the chosen one was just replaced.
+    fn in_a_table(dir: &Path, may_hit_footer: bool, random: &mut Random) -> io::Result<Option<Self>> {
+        let tables = tables(dir);
+        // The oldest table has most of the bytes, and the others do not last.
+        let chosen = random.below(2) * random.below(tables.len() as u64);
+        let Some(name) = tables.get(chosen as usize).copied() else { return Ok(None) };
+        let path = dir.join(name.to_string());
+        let file = match File::options().read(true).write(true).open(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
+            opened => opened?,
+        };
+        let length = file.metadata()?.len();
+        let reach = if may_hit_footer && random.below(3) == 0 { FOOTER_BYTES.min(length) } else { length };
+        let offset = length - reach + random.below(reach);
+        let mut bytes = vec![0; (1 + random.below(FLIPPED_MAX)).min(length - offset) as usize];
+        file.read_exact_at(&mut bytes, offset)?;
+        bytes.iter_mut().for_each(|byte| *byte ^= 1 + random.below(255) as u8);
+        file.write_all_at(&bytes, offset)?;
+        Ok(Some(Self { name, path, file, offset }))
+    }
+
+    /// Whether the directory no longer has this file. A new table may have its name.
+    fn is_gone(&self) -> bool {
+        let inode = |metadata: io::Result<fs::Metadata>| metadata.ok().map(|metadata| metadata.ino());
+        inode(fs::metadata(&self.path)) != inode(self.file.metadata())
+    }
+}
+
+/// The tables of a directory's newest snapshot, oldest first.
+fn tables(dir: &Path) -> Vec<TableName> {
+    let files = fs::read_dir(dir).into_iter().flatten().flatten();
+    let names: Vec<TableName> =
+        files.filter_map(|file| TableName::parse(file.file_name().to_str()?)).collect();
+    cover(&names, names.iter().map(|name| name.through).max().unwrap_or(0)).unwrap_or_default()
+}
+
+impl Faults<'_> {
+    /// The first node that the act may hit and that has tables.
+    fn victim_with_tables(&self, act: &Act, leader: Option<u64>) -> Option<u64> {
+        let candidates = if act.sort.is_for_leader() { act.victims(leader) } else { act.order.clone() };
+        candidates
+            .into_iter()
+            .find(|id| self.nodes.runs(*id) && !tables(&self.nodes.directory(*id)).is_empty())
+    }
+
+    /// Whether a table can be damaged now. A leader without tables is restarted if that disturbs no other fault, so that another
+    /// member may lead at the next attempt.
+    ///
+    /// # Errors
+    /// The leader could not be restarted.
+    pub(super) async fn may_damage(&mut self, act: &Act, leader: Option<u64>) -> Result<bool, Problem> {
+        let has_victim = self.victim_with_tables(act, leader).is_some();
+        let may_lose = self.may_lose(act.sort, leader).await;
+        if may_lose && !has_victim && act.sort.is_for_leader() && self.active.is_empty() {
+            let leader = Vec::from_iter(leader);
+            self.kill(&leader).await?;
+            self.active.insert(Kind::Kill);
+            self.plan(Instant::now() + act.lasts / 2, Step::Start(leader));
+        }
+        Ok(may_lose && has_victim)
+    }
+
+    /// # Errors
+    /// The table could not be changed, or its node not restarted.
+    pub(super) async fn begin_damage(&mut self, act: &Act, leader: Option<u64>) -> Result<(), Problem> {
+        let (sort, is_stopped) = (act.sort, act.sort == Sort::DamageStopped);
+        let Some(node) = self.victim_with_tables(act, leader) else {
+            self.active.remove(&Kind::Damage);
+            return Ok(());
+        };
+        if is_stopped {
+            self.kill(&[node]).await?;
+        }
+        // The seed has determined the act's time.
+        let mut random = Random::new(act.at.as_micros() as u64);
+        let said_before = self.nodes.log_bytes(node);
+        let flipped = Flipped::in_a_table(&self.nodes.directory(node), is_stopped, &mut random);
+        self.start(&[node])?;
+        let Some(table) = flipped.map_err(|error| format!("cannot damage node {node}: {error}"))? else {
+            self.active.remove(&Kind::Damage);
+            return Ok(());
+        };
+        self.shared.screen.tell(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
+        self.tally.tables.damaged += 1;
+        let since = Instant::now();
+        self.damage = Some(Damage { node, sort, table, said_before, since, is_found: false, wanted: None });
+        self.plan(since + LOOK, Step::SeeRepaired);
+        Ok(())
+    }
+
+    /// Counts the fault if the node has reported the table and has its map back, or else schedules another check.
+    pub(super) async fn see_repaired(&mut self) {
+        let Some(mut damage) = self.damage.take() else { return };
+        let is_over = damage.table.is_gone() && self.has_caught_up(&mut damage).await;
+        let Damage { node, sort, said_before, since, .. } = damage;
+        if !damage.is_found && self.nodes.has_said_since(node, said_before, &damage.table.name.to_string()) {
+            damage.is_found = true;
+            self.tally.tables.damage_found += 1;
+        }
+        if !is_over {
+            self.damage = Some(damage);
+            return self.plan(Instant::now() + LOOK, Step::SeeRepaired);
+        }
+        self.active.remove(&Kind::Damage);
+        if damage.is_found {
+            self.tally.tables.damage_repaired += 1;
+            self.took_hold(sort);
+        }
+        // A merge or a leader's snapshot can replace a table without reading the damaged bytes.
+        let how = if damage.is_found { "repaired" } else { "replaced the table without noticing" };
+        self.shared.screen.tell(&format!("node {node} has {how} after {} ms", since.elapsed().as_millis()));
+    }
+
+    /// Whether the node votes with its present data directory, and applies entries.
+    async fn has_caught_up(&self, damage: &mut Damage) -> bool {
+        let statuses = self.nodes.statuses().await;
+        let committed = raftmap::status::leader(statuses.values()).map(|leader| leader.committed.0);
+        damage.wanted = damage.wanted.or(committed);
+        let applied = statuses.get(&damage.node).map(|status| status.applied.0);
+        let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));
+        let is_member = |members: raftmap::Members| {
+            super::refill::all_vote(&members) && members.get(damage.node).is_some_and(|it| it.disk == disk)
+        };
+        damage.wanted.is_some() && applied >= damage.wanted && self.members().await.is_some_and(is_member)
+    }
+
+    /// Waits until the damage is repaired, which must happen once all other faults are healed.
+    ///
+    /// # Errors
+    /// It is not repaired in time, or a node exited unexpectedly.
+    pub(super) async fn await_repaired(&mut self) -> Result<(), Problem> {
+        let until = Instant::now() + SETTLE_TIMEOUT;
+        while let Some(Damage { node, table: Flipped { name, offset, .. }, is_found, .. }) = &self.damage {
+            if Instant::now() > until {
+                let what = if *is_found { "repaired" } else { "found" };
+                return Err(format!(
+                    "node {node} has not {what} the damage at byte {offset} of {name}, {SETTLE_TIMEOUT:?} after healing"
+                ));
+            }
+            sleep(LOOK).await;
+            self.look()?;
+            self.see_repaired().await;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_current_tables_are_damaged_and_a_new_one_of_that_name_is_not() {
+        let dir = tempfile::tempdir().unwrap();
+        assert!(Flipped::in_a_table(dir.path(), true, &mut Random::new(0)).unwrap().is_none());
+        let names = [(0, 9), (9, 12), (0, 4), (4, 9)].map(|(after, through)| TableName { after, through });
+        let write = |name: &TableName| fs::write(dir.path().join(name.to_string()), [0; 100]).unwrap();
+        for seed in 0..50 {
+            names.iter().for_each(write);
+            let flipped = Flipped::in_a_table(dir.path(), true, &mut Random::new(seed)).unwrap().unwrap();
+            assert!(names[..2].contains(&flipped.name) && !flipped.is_gone(), "{flipped:?}");
+            let bytes = fs::read(&flipped.path).unwrap();
+            assert!(bytes.len() == 100 && bytes[flipped.offset as usize] != 0, "{flipped:?}");
+            fs::remove_file(&flipped.path).unwrap();
+            assert!(flipped.is_gone());
+            write(&flipped.name);
+            assert!(flipped.is_gone());
+        }
+    }
+}

@@ -1,0 +1,149 @@
+//! The nodes of a run with `--large`, whose map outgrows their memory, and what shows that they have used their tables.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+use serde_json::{Value, json};
+
+use super::cluster::nodes::Nodes;
+use super::settings::{MEMORY_ROOMY, MEMORY_SMALL};
+use crate::cli::random::Random;
+
+/// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
+#[derive(Clone, Debug)]
+pub(crate) struct Machines {
+    random: Random,
+    memories: BTreeMap<u64, u64>,
+}
+
+impl Machines {
+    pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
+        let mut machines = Self { random: Random::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
+        ids.iter().for_each(|id| machines.renew(*id));
+        machines
+    }
+
+    /// Gives a node another machine. At most one has room for the whole map, and the others' memories differ if they can.
+    pub(crate) fn renew(&mut self, id: u64) {
+        self.memories.remove(&id);
+        let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
+        let small: Vec<u64> = MEMORY_SMALL.into_iter().filter(is_free).collect();
+        let is_roomy = self.random.below(6) == 0 && is_free(&MEMORY_ROOMY);
+        let small = small.get(self.random.below(small.len() as u64) as usize).copied();
+        self.memories.insert(id, if is_roomy { MEMORY_ROOMY } else { small.unwrap_or(MEMORY_SMALL[0]) });
+    }
+
+    pub(crate) fn memory(&self, id: u64) -> Option<u64> {
+        self.memories.get(&id).copied()
+    }
+}
+
+/// The counters of the nodes that the report has: each with its name in JSON, and its words.
+const COUNTERS: [(&str, &str, &str); 5] = [
+    ("map_tables_written", "written_min", "written"),
+    ("map_table_merges", "merges_min", "merges"),
+    ("map_cold_reads", "cold_reads_min", "cold reads"),
+    ("node_snapshots_received_changes", "transfers_of_changes_min", "transfers of changes"),
+    ("node_snapshots_received_whole", "whole_transfers_min", "whole transfers"),
+];
+
+/// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct TableUse {
+    /// The sums of [`COUNTERS`].
+    counts: [u64; COUNTERS.len()],
+    /// Each node's process, and its counts at the latest look.
+    latest: BTreeMap<u64, (Option<u32>, [u64; COUNTERS.len()])>,
+    /// The cycles at whose end members with tables were compared with one without.
+    pub(crate) mixed_cycles: u64,
+    /// The reads of bulk keys that were checked, and the acknowledged writes.
+    pub(crate) bulk_reads: u64,
+    pub(crate) bulk_writes: u64,
+    /// The tables that were damaged. Those that a node has reported; and those of them that it has replaced.
+    pub(crate) damaged: u64,
+    pub(crate) damage_found: u64,
+    pub(crate) damage_repaired: u64,
+}
+
+impl TableUse {
+    /// Adds what the nodes have counted since the last look. Returns how many of them have tables.
+    pub(crate) async fn look(&mut self, nodes: &Nodes) -> usize {
+        let all = nodes.counters().await;
+        for (id, counters) in &all {
+            let counts = COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
+            self.add(*id, nodes.process(*id), counts);
+        }
+        all.values()
+            .filter(|counters| counters.get("map_tables_now").is_some_and(|tables| *tables > 0))
+            .count()
+    }
+
+    pub(super) fn add(&mut self, id: u64, process: Option<u32>, counts: [u64; COUNTERS.len()]) {
+        let latest = self.latest.insert(id, (process, counts)).filter(|(earlier, _)| *earlier == process);
+        let before = latest.map(|(_, counts)| counts).unwrap_or_default();
+        for ((sum, now), before) in self.counts.iter_mut().zip(counts).zip(before) {
+            *sum += now.saturating_sub(before);
+        }
+    }
+
+    pub(crate) fn written(&self) -> u64 {
+        self.counts[0]
+    }
+
+    pub(crate) fn json(&self) -> Value {
+        let mut all = json!({
+            "mixed_cycles": self.mixed_cycles,
+            "bulk_reads": self.bulk_reads,
+            "bulk_writes": self.bulk_writes,
+            "damaged": self.damaged,
+            "damage_found": self.damage_found,
+            "damage_repaired": self.damage_repaired,
+        });
+        COUNTERS.iter().zip(self.counts).for_each(|((_, name, _), count)| all[name] = count.into());
+        all
+    }
+}
+
+impl fmt::Display for TableUse {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let counts = COUNTERS.iter().zip(self.counts).map(|((.., words), count)| format!("{count} {words}"));
+        writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
+        let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;
+        writeln!(f, "            {damaged} damaged, {damage_found} found, {damage_repaired} repaired")?;
+        writeln!(
+            f,
+            "            {bulk_writes} writes and {bulk_reads} checked reads of bulk keys; {mixed_cycles} cycles with a \
+             member without tables"
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn memories_differ_and_at_most_one_is_roomy() {
+        let mut with_roomy = 0;
+        for seed in 0..100 {
+            let mut machines = Machines::new(seed, &[1, 2, 3]);
+            with_roomy += u64::from(machines.memories.values().any(|memory| *memory == MEMORY_ROOMY));
+            for id in [2, 1, 3, 3, 1] {
+                assert_eq!(machines.memories.values().collect::<BTreeSet<_>>().len(), 3, "{machines:?}");
+                machines.renew(id);
+            }
+        }
+        assert!((20..50).contains(&with_roomy), "{with_roomy}");
+    }
+
+    #[test]
+    fn counts_go_on_across_restarts() {
+        let mut used = TableUse::default();
+        for (id, process, count, sum) in [(1, 7, 3, 3), (1, 7, 5, 5), (2, 8, 1, 6), (1, 9, 6, 12)] {
+            used.add(id, Some(process), [count; 5]);
+            assert_eq!(used.written(), sum);
+        }
+    }
+}
