@@ -12,6 +12,7 @@
 mod lab;
 #[cfg(target_os = "linux")]
 mod large;
+mod large_cluster;
 #[path = "../slow/process.rs"]
 #[allow(dead_code, reason = "tests/slow uses the rest")]
 mod process;

@@ -1,5 +1,6 @@
 //! Rolling upgrades from each release.
 
+mod growth;
 mod upgrade;
 mod v0_1;
 mod v0_2;

@@ -19,6 +19,8 @@ pub(super) struct Upgrade {
     /// The member that runs this build with the release's `--max-protocol`. Without one, a downgrade is possible only within a
     /// minute after the last member was upgraded.
     pub(super) limited: Option<u64>,
+    /// Of `serve`, for the members that run this build.
+    pub(super) flags: &'static [&'static str],
     old_clients: Vec<Child>,
     new_clients: Vec<(oneshot::Sender<()>, Appending)>,
 }
@@ -51,14 +53,14 @@ impl Upgrade {
             (end, tokio::spawn(workload(clerk, format!("new-{number}"), ended)))
         });
         let new_clients = new_clients.collect();
-        Self { cluster, release, old, limited: None, old_clients, new_clients }
+        Self { cluster, release, old, limited: None, flags: &[], old_clients, new_clients }
     }
 
     /// Starts a member with `program`.
     pub(super) fn start(&mut self, id: u64, program: &Program) {
         let (mut flags, protocol) = (Vec::new(), self.release.protocol.to_string());
         if *program != self.old {
-            flags.extend(SHORT_WAITS);
+            flags.extend(SHORT_WAITS.iter().chain(self.flags));
             if self.limited == Some(id) {
                 flags.extend(["--max-protocol", &protocol]);
             }

@@ -13,6 +13,7 @@
     reason = "a test that cannot go on has failed, and this is no public API"
 )]
 
+mod bulk;
 mod command;
 mod load;
 mod nodes;
@@ -23,6 +24,7 @@ mod program;
 mod running;
 mod wait;
 
+pub use self::bulk::{Bulk, PAIRS_PER_MIB};
 pub use self::command::{Ended, raftmap, run};
 pub use self::load::Load;
 pub use self::nodes::{Member, Nodes, TIMING, WAIT_UNIT, node_config};
