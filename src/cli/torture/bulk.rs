@@ -1,13 +1,13 @@
 //! The *bulk* of a run with `--large`: pairs that make the map outgrow the nodes' memory, and keep their tables busy.
 //!
-//! Each writer owns a range of keys, and has one operation in flight. So it knows what each of its keys must hold, and checks
+//! Each writer owns a range of keys, and reads none while it writes. So it knows what each of its keys must hold, and checks
 //! every read against that. These operations are not in the ledger.
 
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use raftmap::{Clerk, Command, Error, Keys, Reads};
+use raftmap::{Clerk, Command, Error, Keys, Reads, Written};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
@@ -21,6 +21,9 @@ use crate::cli::random::Random;
 const WRITERS: u64 = 4;
 /// The most keys of a scan under load.
 const SCAN_KEYS: u64 = 20;
+/// Each writer overwrites so many keys at once, at this interval. A member that is away for a few seconds thus misses more than its
+/// leader keeps of the log, also on a slow machine.
+const BURST: (u64, Duration) = (64, Duration::from_secs(1));
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Between two operations of a writer: usually, and after a failure or during a slip.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
@@ -39,6 +42,7 @@ struct Writer {
     shared: Arc<Shared>,
     random: Random,
     model: Model,
+    burst_at: Instant,
     reads: u64,
     writes: u64,
 }
@@ -71,6 +75,7 @@ impl Bulk {
             shared: shared.clone(),
             random: Random::branch(seed, u64::MAX - 4 - number),
             model: Model::new(number * BULK_KEYS / WRITERS..(number + 1) * BULK_KEYS / WRITERS),
+            burst_at: Instant::now(),
             reads: 0,
             writes: 0,
         };
@@ -126,11 +131,12 @@ impl Writer {
         // Any member may answer the second kind, from its own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.below(2) as usize]);
         match self.random.below(100) {
-            0..35 => {
-                let stamp = self.random.next();
-                self.write(number, Some(stamp)).await
+            _ if self.burst_at.elapsed() > BURST.1 && !self.shared.is_slow() => {
+                self.burst_at = Instant::now();
+                self.write(number..end.min(number + BURST.0), true).await
             }
-            35..40 => self.write(number, None).await,
+            0..30 => self.write(number..number + 1, true).await,
+            30..40 => self.write(number..number + 1, false).await,
             40..50 => self.scan(&reader, number..end.min(number + SCAN_KEYS)).await,
             _ => match reader.get(key(number)).await {
                 Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
@@ -139,31 +145,29 @@ impl Writer {
         }
     }
 
-    async fn write(&mut self, number: u64, stamp: Stamp) -> Result<raftmap::Result<()>, Problem> {
-        let command = match stamp {
-            Some(stamp) => Command::Put { key: key(number).into(), value: value(number, stamp).into() },
-            None => Command::Delete { key: key(number).into() },
+    /// Puts or deletes these keys concurrently.
+    async fn write(&mut self, numbers: Range<u64>, puts: bool) -> Result<raftmap::Result<()>, Problem> {
+        let stamp = puts.then(|| self.random.next());
+        let send = |number| {
+            let (clerk, shared) = (self.clerk.clone(), self.shared.clone());
+            async move { (number, send(&clerk, &shared, number, stamp).await) }
         };
-        let mut stopped = None;
-        let more = || {
-            let is_over =
-                self.shared.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT;
-            (!is_over).then_some(DEADLINE)
-        };
-        let written = match self.clerk.write(command).await {
-            Err(Error::Unknown(pending)) => answers::resolve(pending, more).await,
-            known => known,
-        };
-        match written {
-            Ok(_) => {
-                self.writes += 1;
-                self.model.set(number, stamp);
+        let mut all = Ok(());
+        for (number, written) in numbers.map(send).collect::<JoinSet<_>>().join_all().await {
+            match written {
+                Ok(_) => {
+                    self.writes += 1;
+                    self.model.set(number, stamp);
+                }
+                Err(Error::Unknown(_)) => {
+                    return Err(format!("a write of {} stayed unresolved", key(number)));
+                }
+                Err(Error::SessionExpired) => self.model.doubtful.push((number, stamp)),
+                Err(_) => {}
             }
-            Err(Error::Unknown(_)) => return Err(format!("a write of {} stayed unresolved", key(number))),
-            Err(Error::SessionExpired) => self.model.doubtful.push((number, stamp)),
-            Err(_) => {}
+            all = all.and(written.map(drop));
         }
-        Ok(written.map(drop))
+        Ok(all)
     }
 
     async fn scan(&mut self, clerk: &Clerk, numbers: Range<u64>) -> Result<raftmap::Result<()>, Problem> {
@@ -210,6 +214,23 @@ impl Model {
         };
         let (found, written) = (words(found), words(content(written).as_deref()));
         Err(format!("{} holds {found}, but its last write left {written}", key(number)))
+    }
+}
+
+/// An unknown outcome is retried until [`SETTLE_TIMEOUT`] after the clients were told to stop.
+async fn send(clerk: &Clerk, shared: &Shared, number: u64, stamp: Stamp) -> raftmap::Result<Written> {
+    let command = match stamp {
+        Some(stamp) => Command::Put { key: key(number).into(), value: value(number, stamp).into() },
+        None => Command::Delete { key: key(number).into() },
+    };
+    let mut stopped = None;
+    let more = || {
+        let is_over = shared.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT;
+        (!is_over).then_some(DEADLINE)
+    };
+    match clerk.write(command).await {
+        Err(Error::Unknown(pending)) => answers::resolve(pending, more).await,
+        known => known,
     }
 }
 

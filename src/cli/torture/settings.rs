@@ -27,7 +27,7 @@ pub(crate) const SERVE_LARGE: [&str; 8] = [
 /// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
 pub(crate) const MEMORY_SMALL: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
 pub(crate) const MEMORY_ROOMY: u64 = 256 << 20;
-/// The [bulk](super::bulk) has 12 MiB at first, and an eighth less once its deletes and puts balance.
+/// The [bulk](super::bulk) has 12 MiB at first, and up to a quarter less once its deletes and puts balance.
 pub(crate) const BULK_KEYS: u64 = 6_000;
 pub(crate) const BULK_VALUE_MAX: u64 = 4 << 10;
 
