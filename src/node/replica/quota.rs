@@ -156,7 +156,8 @@ impl Replica {
     /// What the voter with this memory can hold, and why.
     fn capacity(&self, memory: u64, voter: NodeId) -> (u64, QuotaSource) {
         let on_disk = self.disk_quota(voter);
-        let is_doubled = self.accounting.was_found_larger && !self.map.has_tables();
+        // A leader can have its first table before it knows the other disks, and those may be small.
+        let is_doubled = self.accounting.was_found_larger && !(self.map.has_tables() && self.is_alone());
         let in_memory = automatic_quota(memory) << u32::from(is_doubled);
         on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
