@@ -11,7 +11,7 @@ use crate::cli::terminal::output::{self, Style};
 
 const HELP: &str = "\
 At the quota, writes that would grow the map are refused; reads, locks, backups, expiry and all other writes continue. By default \
-the quota is a third of the smallest voter's disk; beside a member of release 0.3.0 or earlier, it follows the smallest voter's \
+the quota is up to a third of the smallest voter's disk; beside a member of release 0.3.0 or earlier, it follows the smallest voter's \
 memory. Setting it requires a member's or an operator's certificate, \
 and ends the way back to release 0.2.0, so it is refused while a member runs with --max-protocol 2.
 

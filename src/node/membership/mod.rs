@@ -326,11 +326,13 @@ impl Membership {
         // Release 0.3.0 reports any number that it is given, also one in which no member runs, unless this one does.
         let least =
             if admission.memory.is_some_and(|own| own < MEMBER_MEMORY_MIN) { 0 } else { MEMBER_MEMORY_MIN };
-        let of = move |voter: Incarnation| match voter.id == admission.own.hello.node {
-            true => admission.memory,
-            false => admission.peers.get(voter.id)?.memory().filter(|memory| *memory >= least),
-        };
+        let of = move |voter: Incarnation| self.memory_of(voter.id).filter(|memory| *memory >= least);
         admission.log.newest.voters().filter_map(move |voter| Some((of(voter)?, voter.id)))
+    }
+
+    /// The memory limit of this node or of a peer, as it has last told it.
+    pub fn memory_of(&self, node: NodeId) -> Option<u64> {
+        if node == self.id() { self.memory() } else { self.admission.peers.get(node)?.memory() }
     }
 
     /// The memory that this node may use, as it was last looked up.

@@ -39,7 +39,8 @@ pub(super) struct Accounting {
     smallest: Option<QuotaSource>,
     /// The bounds that the voter with the least memory needs the leader to keep.
     pub(super) tightest: Tightest,
-    /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so that quota is doubled.
+    /// The map was found far beyond the automatic quota, after an upgrade or with less memory, so the quota is at least
+    /// twice what fits in memory.
     was_found_larger: bool,
     /// For each entry that this leader has proposed and not applied, an upper bound of the bytes that it adds.
     reservations: VecDeque<(Index, u64)>,
@@ -153,16 +154,19 @@ impl Replica {
         self.map.has_tables() || self.map.footprint() > self.accounting.tightest.map_bytes
     }
 
-    /// What the voter with this memory can hold, and why.
-    fn capacity(&self, memory: u64, voter: NodeId) -> (u64, QuotaSource) {
-        let on_disk = self.disk_quota(voter);
-        // A leader can have its first table before it knows the other disks, and those may be small.
-        let is_doubled = self.accounting.was_found_larger && !(self.map.has_tables() && self.is_alone());
-        let in_memory = automatic_quota(memory) << u32::from(is_doubled);
+    /// What the voter with this memory can hold, but at least `least`, and why.
+    fn capacity(&self, memory: u64, voter: NodeId, least: u64) -> (u64, QuotaSource) {
+        let (on_disk, in_memory) = (self.disk_quota(voter), automatic_quota(memory).max(least));
         on_disk.filter(|(quota, _)| *quota > in_memory).unwrap_or(match self.private_time {
             Some(_) => (in_memory, QuotaSource::Process { memory }),
             None => (in_memory, QuotaSource::Member { id: voter.0, memory }),
         })
+    }
+
+    /// The least that a voter can hold.
+    fn smallest_capacity(&self, least: u64) -> Option<(u64, QuotaSource)> {
+        let capacities = self.membership.voters_memory().map(|(memory, id)| self.capacity(memory, id, least));
+        capacities.min_by_key(|(quota, _)| *quota)
     }
 
     /// Updates the automatic quota from the voters' memory and disks, and warns once when the map has passed 80 % of its quota.
@@ -174,8 +178,9 @@ impl Replica {
         self.accounting.tightest = Tightest::of(self.tables.sizes, other.map(|(memory, _)| memory));
         let in_memory = smallest.map(|(memory, _)| automatic_quota(memory));
         let is_set = self.raft.configuration().quota.is_some();
+        let capacity = self.smallest_capacity(0).map(|(quota, _)| quota);
         if let Some(quota) =
-            in_memory.filter(|quota| !is_set && !self.accounting.was_found_larger && used > quota + quota / 8)
+            capacity.filter(|quota| !is_set && !self.accounting.was_found_larger && used > quota + quota / 8)
         {
             self.accounting.was_found_larger = true;
             if !has_tables && !self.may_have_tables() || self.config.max_raft_state.is_none() {
@@ -188,9 +193,10 @@ impl Replica {
             }
         }
         self.accounting.was_found_larger &= in_memory.is_some_and(|quota| used > quota / 5 * 4);
-        let capacities = self.membership.voters_memory().map(|(memory, voter)| self.capacity(memory, voter));
-        (self.accounting.automatic, self.accounting.smallest) =
-            capacities.min_by_key(|(quota, _)| *quota).unzip();
+        // A leader can have its first table before it knows the other disks, and those may be small.
+        let is_doubled = self.accounting.was_found_larger && !(self.map.has_tables() && self.is_alone());
+        let least = in_memory.filter(|_| is_doubled).map_or(0, |quota| quota * 2);
+        (self.accounting.automatic, self.accounting.smallest) = self.smallest_capacity(least).unzip();
 
         let Quota { limit: Some(quota), set_by: Some(set_by), .. } = self.quota() else { return };
         if self.accounting.limit.replace(quota).is_some_and(|before| quota < before) {

@@ -9,6 +9,8 @@ use raftmap_storage::types::NodeId;
 
 use super::Replica;
 use crate::kv::Operation;
+use crate::node::tables::sizes::TableSizes;
+use crate::raft::Incarnation;
 use crate::wire::client::Refusal;
 use crate::wire::quota::QuotaSource;
 use crate::wire::table_report::TableReport;
@@ -47,7 +49,15 @@ impl Replica {
             true => self.disk_space().filter(|_| self.may_have_tables()),
             false => self.membership.disk_space_of(voter),
         }?;
-        Some((space / DISK_SHARE, QuotaSource::Disk { id: (!self.is_alone()).then_some(voter.0), space }))
+        // A leader that has the map in memory sends a snapshot file, which a member keeps beside the table that it builds from it.
+        let may_be_in_memory = |voter: Incarnation| {
+            TableSizes::for_memory(self.membership.memory_of(voter.id)).map_bytes > space / (DISK_SHARE + 1)
+        };
+        let is_mixed = !self.is_alone() && self.raft.configuration().voters().any(may_be_in_memory);
+        Some((
+            space / (DISK_SHARE + u64::from(is_mixed)),
+            QuotaSource::Disk { id: (!self.is_alone()).then_some(voter.0), space },
+        ))
     }
 
     /// Measures the disk now and then while it may set the quota of a cluster: no write shows a follower that it has room again.
@@ -98,7 +108,10 @@ impl Replica {
         let growth = self.map.ttl_growth(operation);
         let (used, quota) =
             (self.map.ttl_bytes(), self.accounting.tightest.ttl_bytes << u32::from(operation.is_lock()));
-        if growth == 0 || used + self.accounting.reserved_for_ttls() + growth <= quota {
+        let (added, share) =
+            (self.accounting.reserved_for_ttls() + growth, self.accounting.tightest.ttl_bytes * 2);
+        // A map that would fit in memory may have as many TTLs as it could have there.
+        if growth == 0 || used + added <= quota || self.map.footprint() + added <= share {
             return Ok(growth);
         }
         sometimes!("a TTL was refused for its memory");

@@ -332,6 +332,30 @@ fn the_quota_follows_the_smallest_disk_and_is_never_less_than_memory_allows() {
 }
 
 #[test]
+fn a_quarter_of_the_disk_is_the_quota_beside_a_voter_that_could_have_so_much_in_memory() {
+    let mut world = with_disks([Version::V4; 3], [768; 3]).world;
+    world.give_memory([96 * MIB, 96 * MIB, 2_048 * MIB]);
+    assert_eq!(quotas(&world)[0].0, Some(768 * MIB / 4));
+}
+
+#[test]
+fn a_map_that_has_grown_beyond_memory_within_its_quota_does_not_double_it() {
+    let mut writer = with_disks([Version::V4; 3], [768; 3]);
+    let mut memory = [6_000; 3];
+    memory[writer.leader] = 15 * MIB;
+    writer.world.give_memory(memory);
+    writer.put("beyond the memory of the followers", 1_200).unwrap();
+    writer.world.run(2);
+    let follower = (writer.leader + 1) % 3;
+    let report = TableReport { map_bytes: Some(0), disk_space: Some(6_144), ..TableReport::default() };
+    writer.world.step(writer.leader, Input::Link(PeerEvent::Note(member(follower).id, Note::Tables(report))));
+    writer.world.run(2);
+    let set_by = QuotaSource::Disk { id: Some(member(follower).id.0), space: 6_144 };
+    let quota = writer.world.nodes[writer.leader].0.quota();
+    assert_eq!((quota.limit, quota.set_by), (Some(1_536), Some(set_by)));
+}
+
+#[test]
 fn the_quota_follows_memory_while_a_member_cannot_run_cluster_version_4() {
     let world = with_disks([Version::V4, Version::V3, Version::V4], [768; 3]).world;
     assert_eq!(quotas(&world), [(Some(16 * MIB), Some(QuotaSource::Member { id: 1, memory: 96 * MIB }))]);
