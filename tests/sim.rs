@@ -114,9 +114,11 @@ fn worlds_with_tables() {
         "a snapshot for a member was written from tables",
         "a snapshot was loaded into a table",
         "a table was unlinked",
+        "a whole map arrived as a stream",
         "entries waited for a table to be written",
         "tables were merged",
         "tables were read as a power cut would leave them",
+        "the changes since a member's tables arrived",
     ];
     let missed: Vec<_> = tally.missed(usual.into_iter()).collect();
     assert!(tally.worlds < TABLES || missed.is_empty(), "never met: {missed:?}");

@@ -126,7 +126,12 @@ impl Replica {
         let superseded = self.superseded_bytes();
         // A leader stops writes for that, but a follower must merge while it still can.
         let is_pressed = self.soft.role != RoleKind::Leader && self.is_short_of_room();
-        let is_due = superseded > recorded.live_bytes / 2 + self.tables.sizes.slack_bytes
+        let kept = if self.transfers.has_streams() { self.oldest_tombstone_bytes() } else { 0 };
+        if kept > 0 {
+            self.tables.sweep_later();
+        }
+        let is_due = superseded.saturating_sub(kept)
+            > recorded.live_bytes / 2 + self.tables.sizes.slack_bytes
             || is_pressed && superseded > recorded.live_bytes / 16
             || is_wanted && superseded > 0;
         let tombstones = if is_wanted { Tombstones::DropAll } else { self.tombstones_to_keep() };
@@ -154,12 +159,17 @@ impl Replica {
         }
     }
 
-    /// A member that catches up needs the tombstones since it left, but less than this one needs its disk.
+    fn oldest_tombstone_bytes(&self) -> u64 {
+        self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(Part::Tombstones))
+    }
+
+    /// A member that catches up needs the tombstones since it left, but less than this one needs its disk. One that is sent a
+    /// stream needs those since its snapshot, or it would be sent the whole map again and again.
     fn tombstones_to_keep(&self) -> Tombstones {
-        let old = self.map.tables().first().map_or(0, |oldest| oldest.bytes_of(Part::Tombstones));
+        let few = self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4;
         if self.is_alone() || self.is_short_of_room() {
             Tombstones::DropAll
-        } else if old <= self.tables.recorded.live_bytes / 8 + self.tables.sizes.slack_bytes / 4 {
+        } else if self.oldest_tombstone_bytes() <= few || self.transfers.has_streams() {
             Tombstones::KeepAll
         } else {
             Tombstones::KeepRecent

@@ -340,7 +340,7 @@ impl Replica {
     pub(super) fn snapshot_arrived(&mut self, arrived: Arrived, host: &mut impl Host) {
         self.tables.arrived(&arrived.map);
         if !self.membership.hears(arrived.from) || self.membership.awaits_confirmation(arrived.from, host) {
-            return host.start(Job::Discard { map: arrived.map });
+            return self.discard(arrived, host);
         }
         // An empty log has no limits yet.
         if arrived.map.limits() != self.map.limits() && self.map.applied() != Position::ZERO {
@@ -380,9 +380,14 @@ impl Replica {
         self.arrived.sort_by_key(|arrived| arrived.snapshot.position.index);
         let kept = if self.raft.soft_state().leader.is_none() { self.arrived.pop() } else { None };
         for late in std::mem::take(&mut self.arrived) {
-            host.start(Job::Discard { map: late.map });
+            self.discard(late, host);
         }
         self.arrived.extend(kept);
+    }
+
+    fn discard(&mut self, arrived: Arrived, host: &mut impl Host) {
+        self.tables.discarded(&arrived.map);
+        host.start(Job::Discard { map: arrived.map });
     }
 
     /// Whether an empty log could start from a snapshot at `index`. Once configurations have disk ids, the snapshot's must have

@@ -31,6 +31,9 @@ pub(super) struct Tables {
     /// The map as of the snapshot that is being written.
     writing: Covered,
     pub(super) merges: Merges,
+    /// The tables of snapshots that came too late to be installed. Once the recorded snapshot reaches one, a sweep takes it for
+    /// the replacement of the tables within its range, so the map must too.
+    late: Vec<Table>,
     /// Replaced tables, until no reader holds them. Closing one can take long, so a job does that.
     pub(super) retired: Vec<Table>,
     /// Since when writes have waited for their space.
@@ -73,6 +76,7 @@ impl Tables {
             recorded,
             writing: recorded,
             merges: Merges::default(),
+            late: Vec::new(),
             retired: Vec::new(),
             retired_awaited_since: None,
             has_files: map.has_tables(),
@@ -108,6 +112,11 @@ impl Tables {
     /// `map` has replaced the replica's. Its snapshot file has all pairs, unless it was streamed.
     pub(super) fn installed(&mut self, map: &StateMachine, is_streamed: bool) {
         (self.latest, self.has_whole_snapshot) = (Covered::of(map), map.has_tables() && !is_streamed);
+    }
+
+    /// `map` has arrived, and is not installed.
+    pub(super) fn discarded(&mut self, map: &StateMachine) {
+        self.late.extend_from_slice(map.tables());
     }
 
     /// The index of the recorded snapshot, if tables have its pairs.
@@ -290,8 +299,19 @@ impl Replica {
     pub(super) fn tend_tables(&mut self, host: &mut impl Host) {
         if self.tables.has_files || self.tables.wants_sweep {
             self.tend_repair(host);
+            self.adopt_late(host);
             self.sweep(host);
             self.start_merges(host);
+        }
+    }
+
+    fn adopt_late(&mut self, host: &mut impl Host) {
+        let recorded = self.tables.recorded.index.0;
+        while let Some(at) = self.tables.late.iter().position(|table| table.name().through <= recorded) {
+            let table = self.tables.late.swap_remove(at);
+            self.withdraw(host);
+            let replaced = self.map.replace_tables(&table);
+            self.retire(replaced.unwrap_or_else(|| vec![table]));
         }
     }
 

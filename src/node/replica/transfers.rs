@@ -7,7 +7,7 @@
 //! | with tables | with older tables, or too little memory for the map | a stream of the whole map                      |
 //! | with tables | with memory for the map, or of an earlier release | a temporary snapshot file with all pairs         |
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use raftmap_storage::table::{Changes, Table};
@@ -29,6 +29,8 @@ pub(super) struct Transfers {
     told: TableReport,
     /// What each connected member has last told this node.
     reports: BTreeMap<NodeId, TableReport>,
+    /// The members whose first report on their connection is on its way. A transfer waits for it once.
+    unreported: BTreeSet<NodeId>,
     /// The streams that are being sent, or were interrupted.
     streams: BTreeMap<NodeId, Stream>,
     /// The members to which a snapshot is on its way, and whether each awaited repair when that began.
@@ -65,6 +67,10 @@ impl Transfers {
 
     pub(super) fn is_damaged(&self, peer: NodeId) -> bool {
         self.report_of(peer).damaged_at.is_some()
+    }
+
+    pub(super) fn has_streams(&self) -> bool {
+        !self.streams.is_empty()
     }
 
     pub(super) fn is_sending_to(&self, peer: Incarnation) -> bool {
@@ -124,11 +130,14 @@ impl Replica {
     /// A connection to `peer` has begun or ended. A new one may be to another data directory.
     pub(super) fn reset_reports(&mut self, peer: NodeId, host: &mut impl Host) {
         self.transfers.reports.remove(&peer);
-        let report = self.table_report();
+        self.transfers.unreported.remove(&peer);
+        let (report, is_connected) =
+            (self.table_report(), self.membership.peers_with_tables().any(|connected| connected == peer));
+        if is_connected && self.membership.memory_of(peer).is_some() {
+            self.transfers.unreported.insert(peer);
+        }
         // A member with a memory limit may have reported a disk in an earlier run.
-        if (report != TableReport::default() || self.membership.memory().is_some())
-            && self.membership.peers_with_tables().any(|connected| connected == peer)
-        {
+        if is_connected && (report != TableReport::default() || self.membership.memory().is_some()) {
             host.note(peer, Note::Tables(report));
         }
         self.report_tables(host);
@@ -137,6 +146,7 @@ impl Replica {
     pub(super) fn on_table_report(&mut self, peer: NodeId, report: TableReport) {
         if self.membership.peers_with_tables().any(|connected| connected == peer) {
             self.transfers.reports.insert(peer, report);
+            self.transfers.unreported.remove(&peer);
         }
     }
 
@@ -178,6 +188,9 @@ impl Replica {
         configuration: Arc<Configuration>,
         host: &mut impl Host,
     ) {
+        if self.map.has_tables() && self.transfers.unreported.remove(&peer.id) {
+            return self.raft.snapshot_sent(peer, Err(()));
+        }
         let is_needed = |table: &&Table| table.name().through <= snapshot.position.index.0;
         let tables: Vec<_> = self.map.tables().iter().filter(is_needed).cloned().collect();
         let TableReport { base, map_bytes, .. } = self.transfers.report_of(peer.id);

@@ -308,13 +308,23 @@ pub fn write_own<F: Fs>(
     mut report: impl FnMut(Input),
 ) {
     let (position, flushed) = (image.applied(), image.frozen().map(|frozen| tables::flush(tables, frozen)));
-    let chunks = if image.has_tables() { image.into_chunks_without_pairs() } else { image.into_chunks() };
+    let (fs, dir, has_tables) = (target.fs, target.dir, image.has_tables());
+    let chunks = if has_tables { image.into_chunks_without_pairs() } else { image.into_chunks() };
     match flushed {
         Some(Err(error)) => return report(written(Err(error))),
         Some(Ok(table)) => report(Input::Tables(TableEvent::Flushed(table))),
         None => {}
     }
-    report(written(write_chunks(target, (position, configuration), chunks, wrote)));
+    let result = write_chunks(target, (position, configuration), chunks, wrote).and_then(|id| {
+        // A file at this position is kept. That of a stream that came too late has no pairs, and this map keeps no table for it.
+        let has_arrived =
+            || tables.list().is_ok_and(|all| all.iter().any(|it| it.through == position.index.0));
+        match !has_tables && has_arrived() && tables::needs_tables(&Reader::open(fs, dir, &id)?)? {
+            true => Err(SnapshotError::Exists { path: dir.join(file_name(position)) }),
+            false => Ok(id),
+        }
+    });
+    report(written(result));
 }
 
 /// As [`write`], for any content at this position. Calls `wrote` with the length of each chunk.

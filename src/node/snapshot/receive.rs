@@ -149,7 +149,8 @@ impl<F: Fs> Arrivals<F> {
         Self { guard: Some(guard), ..self }
     }
 
-    /// Builds a table instead of a map in memory from a snapshot of more than `bytes`, if its cluster version allows that.
+    /// Builds a table instead of a map in memory from a snapshot of more than `bytes`, and from any once the directory has
+    /// tables, if the snapshot's cluster version allows that.
     pub fn with_tables(self, tables: Arc<TableDir<F>>, bytes: u64) -> Self {
         Self { tables: Some((tables, bytes)), ..self }
     }
@@ -212,13 +213,17 @@ impl<F: Fs> Arrivals<F> {
             let (SnapshotId { position, length, .. }, configuration) =
                 (*receiver.id(), Configuration::decode(receiver.roster()));
             let is_allowed = configuration.is_ok_and(|it| it.cluster_version.has_tables());
-            *loading = Some(match self.tables.as_ref().filter(|(_, bytes)| length > *bytes && is_allowed) {
-                Some((tables, _)) => {
-                    self.find_room(length - receiver.offset() + length + length / 8)?;
-                    Loading::OnDisk(Spilling::new(tables, position.index.0).into())
-                }
-                None => Loading::InMemory(Building::new(length)),
-            });
+            let is_for_tables = |(dir, bytes): &(Arc<TableDir<F>>, u64)| {
+                length > *bytes || dir.covered().is_ok_and(|through| through > 0)
+            };
+            *loading =
+                Some(match self.tables.as_ref().filter(|tables| is_allowed && is_for_tables(tables)) {
+                    Some((tables, _)) => {
+                        self.find_room(length - receiver.offset() + length + length / 8)?;
+                        Loading::OnDisk(Spilling::new(tables, position.index.0).into())
+                    }
+                    None => Loading::InMemory(Building::new(length)),
+                });
             receiver.rewind();
         }
         match (loading, receiver.read_back()?) {

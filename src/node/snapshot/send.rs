@@ -102,21 +102,24 @@ impl<F: Fs> Sending<F> {
         {
             return Err("the peer is not connected with the expected disk id".into());
         }
+        let streamed = |stream: Arc<Outgoing>, length| {
+            let offer = Offer { announcement: announcement.clone(), changes_after: Some(stream.after()) };
+            Ok((offer, Body::Stream(self.clone(), stream, length)))
+        };
+        if let Some((stream, length)) = stream.clone().zip(stream.as_ref().and_then(|it| it.length())) {
+            return streamed(stream, length);
+        }
         let own =
-            || Reader::open_verified(fs, dir, &announcement.snapshot).map_err(|error| self.spoiled(&error));
-        let Some(stream) = stream else {
-            let whole = whole((fs, dir), own()?, tables, || threads.is_cancelled());
+            Reader::open_verified(fs, dir, &announcement.snapshot).map_err(|error| self.spoiled(&error))?;
+        let Some(stream) = stream.filter(|_| Outgoing::can_begin_with(&own)) else {
+            let whole = whole((fs, dir), own, tables, || threads.is_cancelled());
             let whole = whole.map_err(SendError::from).and_then(|whole| whole.ok_or(SendError::Cancelled));
             let whole = whole.map_err(|error| self.failed(&error))?;
             let announcement = Announcement { snapshot: *whole.id(), ..announcement.clone() };
             return Ok((Offer { announcement, changes_after: None }, Body::File(self.clone(), whole)));
         };
-        let length = match stream.length() {
-            Some(length) => length,
-            None => stream.open(own()?, || threads.is_cancelled()).map_err(|error| self.failed(&error))?,
-        };
-        let offer = Offer { announcement: announcement.clone(), changes_after: Some(stream.after()) };
-        Ok((offer, Body::Stream(self.clone(), stream, length)))
+        let length = stream.open(own, || threads.is_cancelled()).map_err(|error| self.failed(&error))?;
+        streamed(stream, length)
     }
 
     fn ended(&self, result: Result<(), String>) {

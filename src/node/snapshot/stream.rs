@@ -104,6 +104,12 @@ impl Outgoing {
         self.opened.get().map(|(_, length)| *length)
     }
 
+    /// Whether a stream can begin with this file. One with all pairs is kept if it stands where its node writes one without, and
+    /// is sent as it is.
+    pub fn can_begin_with(snapshot: &Reader) -> bool {
+        needs_tables(snapshot).unwrap_or(true)
+    }
+
     /// Takes the snapshot file, which has no pairs, and returns the length of the stream. Changes are read once to count them.
     ///
     /// # Errors

@@ -2,6 +2,7 @@
 
 mod repair;
 mod scrub;
+mod transfers;
 
 use std::path::Path;
 
@@ -11,7 +12,7 @@ use raftmap_storage::snapshot::Reader;
 use raftmap_storage::table::{BlockCache, Part, TableDir, TableName};
 
 use super::*;
-use crate::kv::WriteBatch;
+use crate::kv::{Transact, Transaction, WriteBatch};
 use crate::node::replica::{Arrived, SLEEP_TICKS_MAX};
 use crate::node::snapshot::jobs::{self, Target};
 use crate::node::snapshot::receive::Arrivals;
@@ -168,6 +169,36 @@ impl Large {
         }
     }
 
+    /// Lets time pass with reports and jobs, but leaves the transfers to the test.
+    fn pass_with_reports(&mut self, ticks: u32) {
+        for _ in 0..ticks {
+            self.world.run(1);
+            for at in 0..3 {
+                for (to, note) in std::mem::take(&mut self.world.nodes[at].1.notes) {
+                    let to = to.0 as usize - 1;
+                    if let (Note::Tables(_), false) =
+                        (&note, self.world.cut.iter().any(|it| [at, to].contains(it)))
+                    {
+                        self.world.step(to, Input::Link(PeerEvent::Note(member(at).id, note)));
+                    }
+                }
+                while let Some(job) = self.take(at, |job| !is_transfer(job)) {
+                    self.run(at, job);
+                }
+            }
+        }
+    }
+
+    #[track_caller]
+    fn transfer(&mut self) -> Job {
+        let leader = self.world.leader();
+        self.take(leader, is_transfer).expect("a member is being sent a snapshot")
+    }
+
+    fn followers(&self) -> [usize; 2] {
+        [1, 2].map(|after| (self.leader + after) % 3)
+    }
+
     fn run(&mut self, at: usize, job: Job) {
         let ((fs, tables), dir, mut inputs) = (self.disks[at].clone(), Path::new(DIR), Vec::new());
         match job {
@@ -218,6 +249,10 @@ fn is_read(job: &Job) -> bool {
 
 fn is_merge(job: &Job) -> bool {
     matches!(job, Job::Tables(TableJob::Merge { .. }))
+}
+
+fn is_transfer(job: &Job) -> bool {
+    matches!(job, Job::SendSnapshot { .. })
 }
 
 fn is_snapshot(job: &Job) -> bool {
@@ -438,42 +473,6 @@ fn a_snapshot_overtakes_a_batch_that_is_out() {
 }
 
 #[test]
-fn a_follower_that_lags_by_a_few_tables_is_sent_the_log() {
-    let adjust =
-        |config| ReplicaConfig { tables: TableSizes { trailing_bytes: 1 << 20, ..sizes() }, ..config };
-    let mut large = Large::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust));
-    let (leader, follower) = (large.leader, (large.leader + 1) % 3);
-    large.world.cut = vec![follower];
-    large.fill_tree();
-    large.work();
-    large.world.cut.clear();
-    large.pass(50);
-    assert_eq!(large.replica(follower).map().applied(), large.replica(leader).map().applied());
-    assert!(large.replica(follower).map().has_tables(), "a snapshot would have arrived in memory");
-}
-
-#[test]
-fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
-    let mut large = Large::three();
-    let (leader, follower) = (large.leader, (large.leader + 1) % 3);
-    let ((fs, dir), mut map) = (large.disks[follower].clone(), StateMachine::new(Limits::default()));
-    let (needed, configuration) = (dir.list().unwrap(), large.replica(leader).raft().configuration().clone());
-    map.skip(Position::new(1, 1));
-    let snapshot = jobs::write(&fs, Path::new(DIR), CLUSTER, &map.image(), &configuration, None).unwrap();
-    map.freeze();
-    map.replace_frozen(&dir.receive(TableName { after: 0, through: 1 }, 0).unwrap().publish().unwrap());
-    let (from, term) = (member(leader).id, large.replica(leader).soft_state().term);
-    large.world.step(
-        follower,
-        Input::SnapshotArrived(
-            Arrived { from, term, snapshot, configuration, map, streamed_bytes: None }.into(),
-        ),
-    );
-    large.pass(1);
-    assert_eq!(dir.list().unwrap(), needed);
-}
-
-#[test]
 fn a_node_that_stops_answers_the_reads_that_are_out_and_those_that_wait_for_a_reader() {
     let mut large = Large::alone(TableSizes { readers: 1, ..sizes() });
     let reads = [large.ask_for(COLD), large.ask_for("k07")];
@@ -595,4 +594,24 @@ fn a_small_write_slows_a_running_merge_and_a_large_one_does_not() {
     assert_eq!(large.world.nodes[0].1.pauses, pauses);
     large.write(put("zz2", "x"));
     assert_eq!(large.world.nodes[0].1.pauses, pauses + 1);
+}
+
+#[test]
+fn a_map_with_tables_that_would_fit_in_memory_may_have_ttls_on_most_keys() {
+    let adjust = |config| ReplicaConfig { tables: TableSizes { ttl_bytes: 20_000, ..sizes() }, ..config };
+    let mut large = Large::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let is_taken = |number: &u64| {
+        let transaction = Transaction::new().put_for(format!("zz{number:03}"), "", Duration::from_secs(60));
+        large.sequence += 1;
+        let id = RequestId { session: large.session, sequence: large.sequence, acked_below: large.sequence };
+        let request = large.world.ask(large.leader, Ask::Transact(Transact { id, transaction }));
+        large.pass(2);
+        match large.answer(request).expect("it is answered") {
+            Err(Refusal::AtQuota { .. }) => false,
+            answer => answer.map(|_| true).unwrap(),
+        }
+    };
+    assert!((0..1_000).take_while(is_taken).count() < 1_000);
+    let map = large.replica(large.leader).map();
+    assert!(map.ttl_bytes() > 20_000 && map.footprint() < 40_500, "{} {}", map.ttl_bytes(), map.footprint());
 }

@@ -327,6 +327,7 @@ impl World {
                     self.nodes[at].was_full |= matches!(error, SnapshotError::NoSpace { .. });
                     self.trace.sometimes("a snapshot could not be written");
                 }
+                Input::SnapshotWritten(Err(SnapshotError::Exists { .. })) if self.setup.tables.is_some() => {}
                 Input::SnapshotWritten(Err(_)) | Input::Failed(_) => {
                     assert!(is_excused, "{id}: {input:?}");
                     self.trace.sometimes("a snapshot could not be written");

@@ -63,10 +63,10 @@ impl World {
         (snapshot, tables, stream): (SnapshotId, Vec<Table>, Option<Arc<Outgoing>>),
         membership: Membership,
     ) {
-        let changes_after = stream.as_ref().map(|stream| stream.after());
         let Some((sent, body, length)) = self.open_body(from, snapshot, tables, stream) else {
             return self.push(from, Input::SnapshotSent { peer, result: Err(()) });
         };
+        let changes_after = if let Body::Stream(stream) = &body { Some(stream.after()) } else { None };
         let node = &self.nodes[from];
         self.transfers_begun += 1;
         let number = self.transfers_begun;
@@ -117,7 +117,7 @@ impl World {
             self.push(from, Input::SnapshotSpoiled(snapshot));
             return None;
         };
-        let Some(stream) = stream else {
+        let Some(stream) = stream.filter(|_| Outgoing::can_begin_with(&own)) else {
             let whole = self.with_all_pairs(from, own, tables)?;
             return Some((*whole.id(), Body::File(whole.raw()), whole.id().length as usize));
         };

@@ -9,7 +9,7 @@ use raftmap_storage::types::{ClusterId, DiskId, NodeId, Position, SnapshotId, Te
 use super::*;
 use crate::kv::{Command, LogTime, Owner, Proposal, Request, RequestId, SessionId, Write};
 use crate::node::host::{Arrived, Input};
-use crate::node::snapshot::jobs::{Target, write_own};
+use crate::node::snapshot::jobs::{Target, write, write_own};
 use crate::node::snapshot::receive::Arrivals;
 use crate::node::tables::jobs::TableEvent;
 use crate::raft::Version;
@@ -179,4 +179,32 @@ fn an_interrupted_stream_frees_its_files_once_the_member_has_applied_as_much() {
     assert_eq!(member.fs.files().len(), files.len() + 2);
     member.arrivals.drop_obsolete(leader.map.applied_index());
     assert_eq!(member.fs.files(), files);
+}
+
+#[test]
+fn a_map_in_memory_does_not_take_the_file_of_a_late_stream_for_its_snapshot() {
+    let [mut leader, member] = [1, 2].map(|id| {
+        let mut member = Member::new(id);
+        member.write("a", Some(2));
+        member
+    });
+    let (offer, stream) = leader.offer(0);
+    member.receive(&offer, &all_of(&stream)).unwrap();
+    let (target, mut inputs) =
+        (Target { fs: &member.fs, dir: Path::new("/d"), cluster: CLUSTER, guard: None }, Vec::new());
+    write_own(target, &member.dir, (member.map.image(), &configuration()), drop, |input| inputs.push(input));
+    assert!(matches!(inputs[..], [Input::SnapshotWritten(Err(SnapshotError::Exists { .. }))]), "{inputs:?}");
+}
+
+#[test]
+fn a_member_with_tables_builds_a_table_from_a_snapshot_file_whatever_its_memory() {
+    let (mut leader, mut member, path) = (Member::new(1), Member::new(2), Path::new("/d"));
+    member.snapshot();
+    member.arrivals = member.arrivals.with_tables(member.dir.clone(), u64::MAX);
+    leader.write("a", Some(2));
+    let snapshot = write(&leader.fs, path, CLUSTER, &leader.map.image(), &configuration(), None).unwrap();
+    let bytes = Reader::open(&leader.fs, path, &snapshot).unwrap().read_checked(0, snapshot.length as usize);
+    let announcement = Announcement { term: Term(1), snapshot, membership: configuration().membership() };
+    let offer = Offer { announcement, changes_after: None }.encode().unwrap();
+    assert!(member.receive(&offer, &bytes.unwrap()).unwrap().map.has_tables());
 }

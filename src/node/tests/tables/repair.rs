@@ -1,8 +1,6 @@
 //! Members whose tables are damaged.
 
 use super::*;
-use crate::node::membership::PeerEvent;
-use crate::wire::handshake::Note;
 
 impl Large {
     /// Damages a value, and has a stale read find that.
@@ -16,32 +14,6 @@ impl Large {
         assert!(self.replica(at).awaits_repair());
     }
 
-    /// Lets time pass with reports and jobs, but leaves the transfers to the test.
-    fn pass_with_reports(&mut self, ticks: u32) {
-        for _ in 0..ticks {
-            self.world.run(1);
-            for at in 0..3 {
-                for (to, note) in std::mem::take(&mut self.world.nodes[at].1.notes) {
-                    let to = to.0 as usize - 1;
-                    if let (Note::Tables(_), false) =
-                        (&note, self.world.cut.iter().any(|it| [at, to].contains(it)))
-                    {
-                        self.world.step(to, Input::Link(PeerEvent::Note(member(at).id, note)));
-                    }
-                }
-                while let Some(job) = self.take(at, |job| !is_transfer(job)) {
-                    self.run(at, job);
-                }
-            }
-        }
-    }
-
-    #[track_caller]
-    fn transfer(&mut self) -> Job {
-        let leader = self.world.leader();
-        self.take(leader, is_transfer).expect("a member is being sent a snapshot")
-    }
-
     #[track_caller]
     fn check_repaired(&mut self) {
         self.pass_with_reports(20);
@@ -53,14 +25,6 @@ impl Large {
             assert_eq!(self.disks[at].1.list().unwrap(), names, "the damaged table is unlinked");
         }
     }
-
-    fn followers(&self) -> [usize; 2] {
-        [1, 2].map(|after| (self.leader + after) % 3)
-    }
-}
-
-fn is_transfer(job: &Job) -> bool {
-    matches!(job, Job::SendSnapshot { .. })
 }
 
 #[test]
