@@ -42,7 +42,9 @@ async fn counted(nodes: &Nodes) -> BTreeMap<String, u64> {
     let mut all = BTreeMap::new();
     for member in nodes.running.values() {
         for (name, count) in member.node.metrics().await.unwrap().counters {
-            *all.entry(name).or_default() += count;
+            // A model disk has all the free space that a gauge can show.
+            let sum: &mut u64 = all.entry(name).or_default();
+            *sum = sum.saturating_add(count);
         }
     }
     all

@@ -62,7 +62,7 @@ table_status! {
     cache_limit_bytes: "map_cache_limit_bytes_now",
     /// The memory of the TTLs.
     ttl_bytes: "map_ttl_bytes_now",
-    /// The memory of the TTLs beyond which new ones are refused. Locks may have twice as much.
+    /// The memory of the TTLs beyond which new ones are refused. Locks may have up to twice as much.
     ttl_limit_bytes: "map_ttl_limit_bytes_now",
     /// Blocks of pairs that reads and writes have found in the cache. Long scans and merges bypass it.
     cache_hits: "map_cache_hits",
@@ -93,7 +93,7 @@ table_status! {
     /// The seconds that a pass is to take.
     scrub_period_s: "map_scrub_period_s_now",
     /// The seconds since a pass has ended, or else since the node has run with tables.
-    scrub_age_s: "map_scrub_age_s_now",
+    scrub_age_s: "map_scrub_elapsed_s_now",
     /// Complete passes.
     scrub_passes: "map_scrub_passes",
     /// The bytes that the scrub has read in all.

@@ -1,4 +1,4 @@
-//! Three members that are told of little memory and have no quota set, written to until they refuse.
+//! Nodes that are told of little memory and have no quota set. Below cluster version 4 they refuse what does not fit.
 
 use raftmap::{Error, Keys};
 use tokio::task::JoinSet;
@@ -18,7 +18,7 @@ fn peak(cluster: &Cluster, id: u64) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_map_is_restarted_rebuilt_and_backed_up_within_its_memory() {
-    let mut cluster = Cluster::start(&["--memory", "300MiB"]).await;
+    let mut cluster = Cluster::start(&["--memory", "300MiB", "--max-protocol", "3"]).await;
     let (map, mut writers) = (cluster.clerk(), JoinSet::new());
     for writer in 0..8 {
         let map = map.clone();

@@ -200,7 +200,10 @@ fn what_cannot_be_asked_for_is_said() {
         (&["--nodes", "4"][..], "neither 3 nor 5"),
         (&["--minutes", "0"], "not a number from 0.2"),
         (&["--clients", "0"], "0 is not in 1..=64"),
-        (&["--faults", "fire"], "[possible values: kill, stop, partition, disk, wipe, replace, slip]"),
+        (
+            &["--faults", "fire"],
+            "[possible values: kill, stop, partition, disk, wipe, replace, slip, damage]",
+        ),
         (&["--faults", "kill,kill"], "name each once"),
         (&["--history", &ledger], "exists: name a new file"),
         (&["--dir", &used], "is not empty"),
