@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 use super::clients::Shared;
 use super::cluster::answers;
 use super::cluster::nodes::{Nodes, leader_of};
+use super::large::excess_in_memory;
 use super::ledger::{Ledger, Unwritable};
 use super::settings::{BULK_DISK_MAX, LOG_MAX, MEMORY_MAX, PAIR_BYTES, SETTLE_TIMEOUT, disk_max};
 use super::tally::{Problem, Tally};
@@ -292,6 +293,13 @@ pub(crate) async fn within_bounds(
         if !tally.memory.holds(memory, MEMORY_MAX) {
             tally
                 .problem(format!("node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"));
+        }
+    }
+    for (id, counters) in nodes.counters().await {
+        if let Some((held, bound)) = excess_in_memory(&counters) {
+            tally.problem(format!(
+                "node {id} has {held} bytes of its map in memory, above the bound of {bound}"
+            ));
         }
     }
     Ok(())

@@ -38,6 +38,18 @@ impl Machines {
     }
 }
 
+/// What a node with these counters holds of its map in memory, and the bound on that, if it exceeds the bound: half of the node's
+/// memory. The bulk alone is larger than that on the smallest nodes.
+pub(crate) fn excess_in_memory(counters: &BTreeMap<String, u64>) -> Option<(u64, u64)> {
+    let of = |name: &str| counters.get(name).copied().unwrap_or(0);
+    let held = match of("map_tables_now") {
+        0 => of("map_used_bytes_now"),
+        _ => of("map_tree_bytes_now") + of("map_cache_bytes_now") + of("map_ttl_bytes_now"),
+    };
+    let bound = counters.get("node_memory_bytes_now")? / 2;
+    (held > bound).then_some((held, bound))
+}
+
 /// The counters of the nodes that the report has: each with its name in JSON, and its words.
 const COUNTERS: [(&str, &str, &str); 5] = [
     ("map_tables_written", "written_min", "written"),
@@ -136,6 +148,18 @@ mod tests {
             }
         }
         assert!((20..50).contains(&with_roomy), "{with_roomy}");
+    }
+
+    #[test]
+    fn a_node_may_hold_half_of_its_memory() {
+        let excess = |counters: &[(&str, u64)]| {
+            let all = counters.iter().chain(&[("node_memory_bytes_now", 16), ("map_used_bytes_now", 12)]);
+            excess_in_memory(&all.map(|(name, count)| (name.to_string(), *count)).collect())
+        };
+        assert_eq!(excess(&[]), Some((12, 8)));
+        let with_tables =
+            |tree| [("map_tables_now", 1), ("map_cache_bytes_now", 3), ("map_tree_bytes_now", tree)];
+        assert_eq!([excess(&with_tables(5)), excess(&with_tables(6))], [None, Some((9, 8))]);
     }
 
     #[test]

@@ -71,6 +71,9 @@ impl Report {
         if self.is_large && tally.tables.written() == 0 {
             return Some("no node wrote a table".into());
         }
+        if self.is_large && (tally.tables.bulk_writes == 0 || tally.tables.bulk_reads == 0) {
+            return Some("the bulk keys were not both written and read".into());
+        }
         if self.asked.contains(&Kind::Damage) && tally.fired_of(Kind::Damage) == 0 {
             let damaged = tally.tables.damaged;
             return Some(format!("none of {damaged} damaged tables was found and repaired"));
@@ -419,6 +422,8 @@ mod tests {
         not_passed(|report| report.is_large = true, "no node wrote a table");
         let mut large = Report { is_large: true, ..well() };
         large.tally.tables.add(1, None, [1; 5]);
+        not_passed(|report| *report = large.clone(), "the bulk keys were not both written and read");
+        (large.tally.tables.bulk_writes, large.tally.tables.bulk_reads) = (1, 1);
         assert!(large.passed() && large.json()["tables"]["written_min"] == 1, "{large}");
         large.asked.insert(Kind::Damage);
         (large.tally.tables.damaged, large.tally.tables.damage_found) = (2, 1);
