@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use raftmap::OpenOptions;
-use raftmap::backup::Step;
+use raftmap::backup::{Step, check_with_progress};
 use raftmap::blocking::Map;
 use raftmap::storage::os::OsFs;
 use serde_json::{Value, json};
@@ -37,6 +37,9 @@ fn a_directory_with_tables_is_verified_exported_restored_and_quarantined() {
     steps.dedup();
     assert_eq!((backup.unwrap().pairs, steps), (500, vec![Step::Receiving, Step::Verifying, Step::Reading]));
     map.close().unwrap();
+    let (sender, reports) = std::sync::mpsc::channel();
+    check_with_progress(&folder.path().join("backup"), move |it| sender.send(it).unwrap()).unwrap();
+    assert!(reports.try_iter().any(|it| it.step == Step::Reading && it.done_bytes > 500 * 1_500));
 
     let verified = run("log verify --dir map --json").code(0).json();
     let in_force =

@@ -189,7 +189,8 @@ impl StateMachine {
     pub fn replace_tables(&mut self, merged: &Table) -> Option<Vec<Table>> {
         let (replaced, mut tables): (Vec<_>, Vec<_>) =
             self.tables().iter().cloned().partition(|table| merged.name().contains(table.name()));
-        if replaced.is_empty() || merged.name().through > self.tables().last()?.name().through {
+        let is_superfluous = tables.iter().any(|table| table.name().contains(merged.name()));
+        if is_superfluous || merged.name().through > self.tables().last()?.name().through {
             return None;
         }
         tables.insert(tables.partition_point(|table| table.name() < merged.name()), merged.clone());

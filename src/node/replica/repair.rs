@@ -79,11 +79,22 @@ impl Replica {
         configuration.voters().chain(configuration.outgoing()).any(|voter| voter.id != own)
     }
 
+    /// Whether a leader can learn of the damage: below cluster version 4 it may take no reports of tables.
+    fn may_be_repaired(&self) -> bool {
+        self.config.repairs && self.raft.settled_configuration().cluster_version.has_tables()
+    }
+
     /// The damage, and what follows from it.
     pub(super) fn damage_in_words(&self) -> Option<String> {
-        let remedy = match (self.has_other_voter(), self.config.repairs) {
+        let remedy = match (self.has_other_voter(), self.may_be_repaired()) {
+            (true, true) if self.lacks_room_for_whole_map() => {
+                "this node serves nothing, and its disk has no room for a second copy of the map: free some space, or replace this member"
+            }
             (true, true) => {
                 "this node serves nothing until a leader with intact tables has sent it the map; if no member has those, restore a backup"
+            }
+            (true, false) if self.config.repairs => {
+                "a repair needs cluster version 4: keep the directory, and replace this member"
             }
             (true, false) => "repair is turned off: keep the directory, and replace this member",
             (false, _) => "keep the directory, and restore the map from a backup",
@@ -156,7 +167,7 @@ impl Replica {
             self.counts.repairs += 1;
             self.retire([table]);
         }
-        let is_awaited = self.repair.found.is_some() && self.config.repairs && self.has_other_voter();
+        let is_awaited = self.repair.found.is_some() && self.may_be_repaired() && self.has_other_voter();
         if std::mem::replace(&mut self.repair.is_awaited, is_awaited) != is_awaited {
             self.raft.set_needs_snapshot(is_awaited);
             self.tables.merges.reconsider();

@@ -73,6 +73,17 @@ impl Replica {
         self.tables.room.0.is_none_or(|room| room / 2 > file_bytes_for(self.map.live_record_bytes()))
     }
 
+    /// Whether the disk lacks room for the whole map beside the tables.
+    pub(super) fn lacks_room_for_whole_map(&self) -> bool {
+        self.tables.room.0.is_some_and(|room| room < self.table_bytes() + self.map.live_record_bytes())
+    }
+
+    /// The memory that TTLs may have, given half a share. A map that would fit in memory may have as many as it could have there.
+    pub(super) fn ttl_limit(&self, half_share: u64) -> u64 {
+        let pairs = self.map.footprint().saturating_sub(self.map.ttl_bytes());
+        half_share.max(half_share.saturating_mul(2).saturating_sub(pairs))
+    }
+
     /// Whether the disk lacks room for the two trees, the log, and a merge of all tables.
     pub(super) fn is_short_of_room(&self) -> bool {
         let trees = self.map.tree_bytes() + self.map.frozen().map_or(0, |frozen| frozen.bytes());
@@ -106,12 +117,10 @@ impl Replica {
             self.check_room_of_quorum()?;
         }
         let growth = self.map.ttl_growth(operation);
-        let (used, quota) =
-            (self.map.ttl_bytes(), self.accounting.tightest.ttl_bytes << u32::from(operation.is_lock()));
-        let (added, share) =
-            (self.accounting.reserved_for_ttls() + growth, self.accounting.tightest.ttl_bytes * 2);
-        // A map that would fit in memory may have as many TTLs as it could have there.
-        if growth == 0 || used + added <= quota || self.map.footprint() + added <= share {
+        let half_share = self.accounting.tightest.ttl_bytes;
+        let quota = if operation.is_lock() { half_share * 2 } else { self.ttl_limit(half_share) };
+        let used = self.map.ttl_bytes();
+        if growth == 0 || used + self.accounting.reserved_for_ttls() + growth <= quota {
             return Ok(growth);
         }
         sometimes!("a TTL was refused for its memory");

@@ -55,7 +55,7 @@ impl Replica {
             cache_bytes: cache.bytes(),
             cache_limit_bytes: sizes.cache_bytes,
             ttl_bytes: self.map.ttl_bytes(),
-            ttl_limit_bytes: sizes.ttl_bytes,
+            ttl_limit_bytes: self.ttl_limit(sizes.ttl_bytes),
             cache_hits: lookups.data_hits,
             cache_misses: lookups.data_misses,
             index_hits: lookups.index_hits,

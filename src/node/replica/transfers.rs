@@ -69,8 +69,9 @@ impl Transfers {
         self.report_of(peer).damaged_at.is_some()
     }
 
+    /// Whether a stream is under way. One that its member refuses at once is not.
     pub(super) fn has_streams(&self) -> bool {
-        !self.streams.is_empty()
+        self.streams.values().any(|stream| stream.is_being_sent || stream.progress.0 > 0)
     }
 
     pub(super) fn is_sending_to(&self, peer: Incarnation) -> bool {

@@ -172,3 +172,30 @@ fn a_damaged_voter_counts_as_failed_and_is_not_made_the_leader() {
     large.check_repaired();
     assert_eq!(tolerates(&mut large), Some(1));
 }
+
+#[test]
+fn a_merge_that_meets_damage_begins_a_repair() {
+    let adjust = |config| ReplicaConfig { tables: TableSizes { slack_bytes: 0, ..sizes() }, ..config };
+    let mut large = Large::of(members::founded_as(MAX_RAFT_STATE, [Version::V4; 3], adjust));
+    let [follower, _] = large.followers();
+    large.flip(follower, "k07");
+    for _ in 0..4 {
+        large.write(put("zz", &"x".repeat(2 * TREE_BYTES)));
+        large.pass_with_reports(5);
+    }
+    assert!(large.replica(follower).awaits_repair());
+    large.pass_with_reports(20);
+    let transfer = large.transfer();
+    large.run(large.leader, transfer);
+    large.check_repaired();
+}
+
+#[test]
+fn a_damaged_member_says_that_its_disk_has_no_room_for_the_repair() {
+    let mut large = Large::three();
+    let [follower, _] = large.followers();
+    large.damage(follower);
+    large.world.nodes[follower].0.found_tables(Some(TREE_BYTES as u64), false);
+    let Ok(Answer::NodeInfo(info)) = large.world.call(follower, Ask::NodeInfo) else { panic!("it answers") };
+    assert!(info.waits_for.unwrap().ends_with("free some space, or replace this member"));
+}

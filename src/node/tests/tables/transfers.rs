@@ -115,3 +115,18 @@ fn a_leader_keeps_all_tombstones_while_it_sends_a_stream() {
     assert_eq!(tables.len(), 1, "the deletes were merged");
     assert!(tables[0].horizon() <= began);
 }
+
+#[test]
+fn a_late_table_between_two_others_is_read_and_scrubbed_too() {
+    let mut large = Large::alone(sizes());
+    (0..3).for_each(|number| large.write(put(&format!("y{number}"), "")));
+    large.fill_tree();
+    large.work();
+    let mut map = large.replica(0).map().clone();
+    let boundary = map.tables()[0].name().through;
+    let name = TableName { after: boundary - 1, through: boundary + 1 };
+    let late = large.disks[0].1.receive(name, boundary).unwrap().publish().unwrap();
+    assert_eq!(map.replace_tables(&late).map(|replaced| replaced.len()), Some(0));
+    let on_disk = large.disks[0].1.open_cover(map.applied_index().0).unwrap();
+    assert!(map.tables().iter().map(Table::name).eq(on_disk.iter().map(Table::name)));
+}
