@@ -80,7 +80,7 @@ async fn one_fdatasync_makes_a_batch_durable() {
 
 /// Each bound is some way above the usual figure, which the test prints.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timed_a_put_among_many_costs_little() {
+async fn timed_concurrent_puts_stay_within_bounds_on_syncs_datagrams_and_allocations() {
     const PUTS: u64 = 100 * CLIENTS;
     let _turn = TURN.lock().await;
     let nodes = Nodes::start(3).await;

@@ -21,7 +21,7 @@ fn sockets() -> Result<BTreeSet<String>, Box<dyn Error>> {
 }
 
 #[test]
-fn nothing_listens() -> Result<(), Box<dyn Error>> {
+fn a_private_map_opens_no_socket() -> Result<(), Box<dyn Error>> {
     let (dir, inherited) = (tempfile::tempdir()?, sockets()?);
     let map = raftmap::blocking::Map::open(dir.path())?.with_deadline(support::DEADLINE);
     map.put("key", "value")?;

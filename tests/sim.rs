@@ -49,8 +49,8 @@ const RESTORES: u64 = 16;
 const TABLES: u64 = 12;
 
 #[test]
-fn random_worlds() {
-    let tally = seeds("random_worlds", ENOUGH, drawn);
+fn random_worlds_keep_all_invariants_under_random_faults() {
+    let tally = seeds("random_worlds_keep_all_invariants_under_random_faults", ENOUGH, drawn);
     tally.print();
     if tally.worlds >= ENOUGH {
         // What so many worlds did not meet, they show nothing about.
@@ -62,8 +62,11 @@ fn random_worlds() {
 /// Whole packs and write batches are lost, late and sent again, beside members and clients that know neither. In some of these
 /// worlds there are voters that do not keep leadership.
 #[test]
-fn worlds_with_packs() {
-    let tally = seeds("worlds_with_packs", 12, |seed| Setup::draw(8 * seed + 1));
+fn worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent() {
+    let tally =
+        seeds("worlds_with_packs_keep_all_invariants_when_batched_requests_are_lost_or_resent", 12, |seed| {
+            Setup::draw(8 * seed + 1)
+        });
     tally.print();
     let usual = [
         "a pack held several requests",
@@ -78,8 +81,8 @@ fn worlds_with_packs() {
 
 /// Transactions travel in write batches: to clusters of version 4, and to those that a member of 0.3.0 keeps at version 3.
 #[test]
-fn worlds_with_batched_transactions() {
-    let tally = seeds("worlds_with_batched_transactions", 4, |seed| {
+fn worlds_with_batched_transactions_keep_all_invariants() {
+    let tally = seeds("worlds_with_batched_transactions_keep_all_invariants", 4, |seed| {
         let suits = |setup: &Setup| setup.recipes && setup.nodes > 1 && setup.third_from == 0;
         let setup = (16 * seed..).map(|seed| Setup::draw(8 * seed + 1)).find(suits).unwrap();
         Setup { fourth_from: [0, u64::MAX][seed as usize % 2], short_hellos: 0, ..setup }
@@ -95,8 +98,10 @@ fn worlds_with_batched_transactions() {
 
 /// Maps outgrow memory, on some members or on all, the jobs on their tables end late or fail, and tables are damaged.
 #[test]
-fn worlds_with_tables() {
-    let tally = seeds("worlds_with_tables", TABLES, |nth| Setup::draw(Setup::nth_with_tables(nth)));
+fn worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory() {
+    let tally = seeds("worlds_with_tables_keep_all_invariants_when_maps_outgrow_memory", TABLES, |nth| {
+        Setup::draw(Setup::nth_with_tables(nth))
+    });
     tally.print();
     let usual = [
         "a batch of entries failed to read a table",
@@ -126,15 +131,19 @@ fn worlds_with_tables() {
 
 /// Operators' mistakes and restores, on directories with tables.
 #[test]
-fn operator_worlds_with_tables() {
+fn operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes() {
     let setup = |nth: u64| Setup::draw(1_600 + 64 * (nth / 3) + [20, 60, 52][nth as usize % 3]);
-    seeds("operator_worlds_with_tables", 3, setup).print();
+    seeds("operator_worlds_with_tables_keep_all_invariants_under_operator_mistakes", 3, setup).print();
 }
 
 /// Volumes are lost, rolled back, cloned and mixed up, and `init` and `restore` are run at the wrong time.
 #[test]
-fn operator_worlds() {
-    let tally = seeds("operator_worlds", OPERATORS, |seed| Setup::draw(4 * seed));
+fn operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_back() {
+    let tally = seeds(
+        "operator_worlds_keep_all_invariants_when_volumes_are_lost_cloned_or_rolled_back",
+        OPERATORS,
+        |seed| Setup::draw(4 * seed),
+    );
     tally.print();
     if tally.worlds >= OPERATORS {
         let usual = [
@@ -153,14 +162,21 @@ fn operator_worlds() {
 
 /// `--advertise` is copied, swapped or mistyped: before `init`, for a member that joins, and at a restart.
 #[test]
-fn address_worlds() {
-    seeds("address_worlds", OPERATORS / 2, |seed| Setup::draw(64 * seed + 30)).print();
+fn address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong() {
+    seeds("address_worlds_keep_all_invariants_when_advertised_addresses_are_wrong", OPERATORS / 2, |seed| {
+        Setup::draw(64 * seed + 30)
+    })
+    .print();
 }
 
 /// Every machine is restored, and trials run with a member's flags, amid other mistakes and faults.
 #[test]
-fn worlds_with_restores() {
-    let tally = seeds("worlds_with_restores", RESTORES, Setup::with_restores);
+fn worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_a_backup() {
+    let tally = seeds(
+        "worlds_with_restores_keep_all_invariants_when_every_machine_is_restored_from_a_backup",
+        RESTORES,
+        Setup::with_restores,
+    );
     tally.print();
     let usual = ["a trial kept a member's flags", "a restored copy was set aside for a sibling"];
     assert!(tally.worlds < RESTORES || tally.missed(usual.into_iter()).next().is_none());
@@ -170,7 +186,7 @@ fn worlds_with_restores() {
 /// 0.2.0; a copy's branch sends a snapshot of an earlier term; an empty node has met a member's earlier directory; an initial
 /// member bootstraps again at level 1.
 #[test]
-fn worlds_in_which_the_membership_once_failed() {
+fn seeds_that_once_found_membership_bugs_still_pass() {
     let found = [
         (1_000_445, "a member that was replaced or removed was told so"),
         (2_001_518, "a member that was replaced or removed was told so"),
@@ -190,7 +206,7 @@ fn worlds_in_which_the_membership_once_failed() {
 /// not see their disk hang; a full follower that was sent little; damage found after the last fault; a
 /// chore's failure heard of late; a session table that stayed full. The long ones only begin.
 #[test]
-fn worlds_that_once_failed() {
+fn seeds_that_once_found_bugs_still_pass() {
     const FOUND: [(u64, Option<u64>, &str); 12] = [
         (183, Some(2_000), "a refusal raised a doubt"),
         (1_001_317, None, "a clerk left a server that was silent to all its calls"),
@@ -222,7 +238,7 @@ fn worlds_that_once_failed() {
 
 /// Production's proportions, where every wait for a disk is a long one.
 #[test]
-fn worlds_on_slow_disks() {
+fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
     for seed in 0..8 {
         let report = World::run(Setup::fixed(seed).on_slow_disks());
         assert!(report.marks.contains_key("a leader was elected"), "seed {seed}");
@@ -238,14 +254,14 @@ fn worlds_on_slow_disks() {
 
 /// Without faults everybody gets through, however small the limits and wide the clocks apart.
 #[test]
-fn quiet_worlds() {
+fn quiet_worlds_without_faults_serve_every_client_with_few_elections() {
     let quiet = |seed| {
         let mut setup = Setup::fixed(seed);
         (setup.faults, setup.net.loss, setup.net.late) = (Faults::none(), 0, 0);
         setup.safety = setup.safety.min(Duration::from_secs(2));
         setup
     };
-    let tally = seeds("quiet_worlds", 6, quiet);
+    let tally = seeds("quiet_worlds_without_faults_serve_every_client_with_few_elections", 6, quiet);
     tally.print();
     // One election each, but where a slow disk or a slow network takes longer than somebody's patience.
     let elected = tally.marks["a leader was elected"];
@@ -254,8 +270,10 @@ fn quiet_worlds() {
 
 /// Turns are lost, late and abandoned amid all other faults, and every answer is still the model's.
 #[test]
-fn hot_key_worlds() {
-    let tally = seeds("hot_key_worlds", 12, |seed| Setup::with_hot_key(seed, Calm::AtTheEnd));
+fn hot_key_worlds_keep_all_invariants_under_contention_and_faults() {
+    let tally = seeds("hot_key_worlds_keep_all_invariants_under_contention_and_faults", 12, |seed| {
+        Setup::with_hot_key(seed, Calm::AtTheEnd)
+    });
     tally.print();
     let usual =
         ["a transaction came after its turn", "a transaction was committed in its turn", "a turn ran out"];
@@ -265,8 +283,10 @@ fn hot_key_worlds() {
 
 /// No call on the key fails, and no client starves.
 #[test]
-fn quiet_worlds_with_a_hot_key() {
-    let tally = seeds("quiet_worlds_with_a_hot_key", 6, |seed| Setup::with_hot_key(seed, Calm::Always));
+fn quiet_worlds_with_a_hot_key_fail_no_call_and_starve_no_client() {
+    let tally = seeds("quiet_worlds_with_a_hot_key_fail_no_call_and_starve_no_client", 6, |seed| {
+        Setup::with_hot_key(seed, Calm::Always)
+    });
     tally.print();
     assert!(tally.checked["answers on a hot key"] > 50 * tally.worlds);
 }
@@ -282,13 +302,14 @@ fn hashes() -> Vec<u64> {
 /// In two processes, so that nothing of the first can be left over: no address, no table's order, no time of
 /// day.
 #[test]
-fn one_seed_makes_one_world() {
+fn a_seed_gives_the_same_simulation_in_two_processes() {
     let one = hashes();
     if std::env::var_os(HASHES).is_some() {
         return println!("hashes: {one:?}");
     }
     let this = std::env::current_exe().expect("this test's own file");
-    let words = ["--exact", "one_seed_makes_one_world", "--nocapture", "--test-threads=1"];
+    let words =
+        ["--exact", "a_seed_gives_the_same_simulation_in_two_processes", "--nocapture", "--test-threads=1"];
     let other =
         std::process::Command::new(this).args(words).env(HASHES, "1").output().expect("a second process");
     let said = String::from_utf8_lossy(&other.stdout);
@@ -301,7 +322,7 @@ fn one_seed_makes_one_world() {
 
 /// The history of a world in a file is the history that was judged, for whoever reads it.
 #[test]
-fn a_history_in_lines_is_the_history() {
+fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     let read = |calls: &[Call]| {
         let text: String = json_lines(calls).map(|line| line + "\n").collect();
         check(&lines::read(text.as_bytes()).expect("our own lines"))
@@ -344,7 +365,7 @@ fn noticed(sabotage: Sabotage, seeds: impl Iterator<Item = u64>) -> Vec<String> 
 }
 
 #[test]
-fn a_disk_that_acknowledges_early_is_noticed() {
+fn the_simulator_detects_a_disk_that_acknowledges_before_its_sync() {
     let said = noticed(Sabotage::EarlyDurable, 0..3);
     assert_eq!(said.len(), 3);
     let words = ["its disk", "does not have it", "disks", "durable"];
@@ -353,7 +374,7 @@ fn a_disk_that_acknowledges_early_is_noticed() {
 
 /// By a look at the disk itself, where no crash, no purge and not the end of the world would show it as soon.
 #[test]
-fn a_disk_that_lies_about_its_syncs_is_noticed() {
+fn the_simulator_detects_a_disk_that_skips_its_syncs() {
     let lying = |seed| {
         let mut setup = Setup::fixed(seed);
         (setup.sabotage, setup.nodes, setup.faults) = (Some(Sabotage::LyingDisks), 3, Faults::none());
@@ -371,20 +392,20 @@ fn a_disk_that_lies_about_its_syncs_is_noticed() {
 
 /// By the disks themselves: an entry is called committed, or acknowledged, and a majority does not hold it.
 #[test]
-fn a_commit_without_a_durable_quorum_is_noticed() {
+fn the_simulator_detects_a_commit_without_a_durable_quorum() {
     let said = noticed(Sabotage::EarlyLeader, 3..6);
     assert!(said.iter().any(|what| what.contains("is on 1 of 3 disks")), "{said:#?}");
 }
 
 #[test]
-fn reads_without_a_round_are_noticed() {
+fn the_simulator_detects_reads_without_a_leadership_confirmation() {
     let said = noticed(Sabotage::StaleReads, 0..4);
     assert!(said.iter().filter(|what| what.contains("read")).count() >= 3, "{said:#?}");
 }
 
 /// What a planted fault needs to show itself is left, and little else.
 #[test]
-fn a_failure_shrinks_to_a_short_schedule() {
+fn a_failing_simulation_shrinks_to_a_short_fault_schedule() {
     let planted = |seed| Setup { sabotage: Some(Sabotage::EarlyDurable), ..Setup::fixed(seed) };
     let shrunk = (0..20).find_map(|seed| {
         let failure = World::attempt(planted(seed)).err()?;
@@ -415,7 +436,7 @@ fn two_of_three_emptied(sabotage: Option<Sabotage>) -> Report {
 /// What the atlas forbids is what no cluster can bear: done all the same, acknowledged writes are lost, and
 /// that is seen.
 #[test]
-fn harm_beyond_the_atlas_is_noticed() {
+fn the_simulator_detects_lost_writes_when_disk_faults_exceed_the_safe_bound() {
     let beyond = || two_of_three_emptied(Some(Sabotage::NoAtlas));
     assert!(catch_unwind(beyond).is_err());
     let report = two_of_three_emptied(None);
@@ -424,7 +445,7 @@ fn harm_beyond_the_atlas_is_noticed() {
 
 /// Every copy of a record is damaged: all nodes halt and name it, and nothing is served.
 #[test]
-fn total_damage_is_a_halt_that_names_the_record() {
+fn damage_to_every_copy_of_a_record_halts_all_nodes_and_names_the_record() {
     let mut halted = 0;
     for seed in 0..8 {
         let mut setup = Setup::fixed(seed);
@@ -472,7 +493,7 @@ fn set_back_to_another_branch(seed: u64) -> Option<Report> {
 }
 
 #[test]
-fn a_node_set_back_to_another_branch_commits_nothing_of_it() {
+fn a_node_rolled_back_to_a_divergent_log_commits_none_of_its_entries() {
     let reports: Vec<Report> = (0..4).filter_map(set_back_to_another_branch).collect();
     let count = |mark| reports.iter().filter(|report| report.marks.contains_key(mark)).count();
     assert!(count("a directory was rolled back") >= 2, "only {}", count("a directory was rolled back"));

@@ -76,7 +76,7 @@ impl Drop for Serving {
 }
 
 #[test]
-fn a_node_without_a_word_is_found_without_a_word() {
+fn commands_without_flags_reach_a_node_that_was_started_without_flags() {
     let user = User::new();
     let data = user.state.path().join("raftmap/data").display().to_string();
     let node = user.serve(&[]);
@@ -98,7 +98,7 @@ fn a_node_without_a_word_is_found_without_a_word() {
 }
 
 #[test]
-fn a_second_node_hears_of_the_first_and_may_run_elsewhere() {
+fn a_second_serve_names_the_running_node_and_works_with_another_directory_and_address() {
     let user = User::new();
     let node = user.serve(&[]);
     node.says("is ready");
@@ -119,7 +119,7 @@ fn a_second_node_hears_of_the_first_and_may_run_elsewhere() {
 }
 
 #[test]
-fn an_address_that_another_program_has_is_named_with_what_to_do() {
+fn serve_on_an_address_in_use_fails_and_suggests_listen() {
     // Not a `free_address`: a process that another test is starting may still hold the socket that probed it.
     let other = UdpSocket::bind("127.0.0.1:0").unwrap();
     let user = User { address: other.local_addr().unwrap(), ..User::new() };
@@ -131,7 +131,7 @@ fn an_address_that_another_program_has_is_named_with_what_to_do() {
 }
 
 #[test]
-fn where_nobody_is_a_command_says_how_to_start_one() {
+fn a_command_that_finds_no_node_explains_how_to_start_a_node() {
     let user = User::new();
     for args in [&["get", "k"][..], &["put", "k", "v"], &["status"], &["bench", "--seconds", "1"]] {
         let refused = user.run(args).code(4);
@@ -145,7 +145,7 @@ fn where_nobody_is_a_command_says_how_to_start_one() {
 }
 
 #[test]
-fn without_a_home_directory_the_data_wants_a_name() {
+fn serve_without_a_home_directory_fails_and_asks_for_dir() {
     let mut homeless = User::new().command(&["serve"]);
     let refused =
         Ended::of(homeless.env("XDG_STATE_HOME", "").env("HOME", "/nonexistent").output().unwrap()).code(2);
@@ -153,7 +153,7 @@ fn without_a_home_directory_the_data_wants_a_name() {
 }
 
 #[test]
-fn a_shell_completes_what_is_typed() {
+fn a_shell_completion_script_completes_a_partly_typed_command() {
     let complete = r#"
         source <("$0" completions bash)
         COMP_WORDS=(raftmap "$@") COMP_CWORD=$#

@@ -41,7 +41,7 @@ fn text(lines: &[Value]) -> String {
 }
 
 #[test]
-fn a_history_that_can_be_true_passes() {
+fn check_accepts_a_linearizable_history() {
     let (words, json) = check(&text(&history()), 0);
     let json = json.json();
     assert_eq!((&json["passed"], &json["operations"], &json["keys"]), (&true.into(), &5.into(), &1.into()));
@@ -50,7 +50,7 @@ fn a_history_that_can_be_true_passes() {
 }
 
 #[test]
-fn a_doctored_history_does_not_pass_and_the_lie_is_shown() {
+fn check_rejects_a_falsified_history_and_shows_the_violation() {
     let doctored = |change: fn(&mut Vec<Value>)| {
         let mut lines = history();
         change(&mut lines);
@@ -73,7 +73,7 @@ fn a_doctored_history_does_not_pass_and_the_lie_is_shown() {
 }
 
 #[test]
-fn what_is_no_history_is_refused_by_its_line() {
+fn check_rejects_a_malformed_history_file_with_its_line_number() {
     let sound = text(&history());
     let third = |line: &str| {
         let mut lines: Vec<&str> = sound.lines().collect();
@@ -97,7 +97,7 @@ fn what_is_no_history_is_refused_by_its_line() {
 }
 
 #[test]
-fn a_file_that_is_not_there_is_named_and_standard_input_will_do() {
+fn check_names_a_missing_file_and_can_read_standard_input() {
     let missing = run(&["check", "/nonexistent/history.jsonl"]).code(2);
     assert!(missing.stderr.contains("/nonexistent/history.jsonl"), "{missing:?}");
     run(&["check"]).code(2);

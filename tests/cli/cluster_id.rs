@@ -12,7 +12,7 @@ fn cluster_id(map: &Alone) -> String {
 
 /// The node loses its volume and bootstraps again, which looks like a first start to all but a running client.
 #[test]
-fn an_import_ends_where_the_cluster_changes_and_a_watch_goes_on() {
+fn a_changed_cluster_id_fails_an_import_and_a_watch_continues() {
     let Alone { node, address, dir } = Alone::start(&[]);
     let call = |args: &[&str]| run(&[args, &["--servers", &address, "--timeout", TIMEOUT]].concat());
     let mut import = raftmap(&["import", "-", "--partial", "--servers", &address, "--timeout", TIMEOUT]);
@@ -52,7 +52,7 @@ fn an_import_ends_where_the_cluster_changes_and_a_watch_goes_on() {
 }
 
 #[test]
-fn a_pinned_command_refuses_another_cluster_and_status_names_both() {
+fn a_command_pinned_to_a_cluster_id_refuses_another_cluster_and_status_shows_both_ids() {
     let (ours, other) = (Alone::start(&[]), Alone::start(&[]));
     let (id, other_id) = (cluster_id(&ours), cluster_id(&other));
     let backup = ours.dir.path().join("map.backup");

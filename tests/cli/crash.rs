@@ -9,7 +9,7 @@ use support::{Cluster, Load, eventually};
 const ORDERS: [[u64; 3]; 6] = [[1, 2, 3], [1, 3, 2], [2, 1, 3], [2, 3, 1], [3, 1, 2], [3, 2, 1]];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_killed_at_once_and_restarted_in_each_order() {
+async fn killing_all_nodes_and_restarting_them_in_any_order_loses_no_acknowledged_write() {
     let mut cluster = Cluster::start(&["--max-raft-state", "64KiB"]).await;
     let load = Load::start(&cluster.clerk(), 8);
     for [first, second, third] in ORDERS {
@@ -38,7 +38,7 @@ async fn serves_nobody_alone(cluster: &Cluster, id: u64) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_follower_that_missed_the_log_comes_back_by_snapshot() {
+async fn a_follower_behind_the_compacted_log_catches_up_by_snapshot() {
     let mut cluster = Cluster::start(&["--max-raft-state", "64KiB"]).await;
     let clerk = cluster.clerk();
     clerk.put("before", "the fall").await.unwrap();
@@ -68,7 +68,7 @@ async fn a_follower_that_missed_the_log_comes_back_by_snapshot() {
 
 /// A pipe that nobody writes to, in a file's place, is a disk that takes for ever to read.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_told_to_stop_while_it_still_reads_its_disk_stops() {
+async fn a_node_stops_on_a_signal_during_recovery() {
     let mut cluster = Cluster::prepare(1, &[]);
     let dir = cluster.node_dir(1);
     cluster.spawn_all().await;
@@ -83,7 +83,7 @@ async fn a_node_told_to_stop_while_it_still_reads_its_disk_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_told_to_stop_under_load_stops_and_every_call_ends() {
+async fn a_node_stops_on_a_signal_under_load_and_every_call_returns() {
     let mut cluster = Cluster::start(&[]).await;
     let clerk = cluster.clerk();
     let load = Load::start(&clerk, 16);

@@ -11,7 +11,7 @@ fn example(map: &Alone, name: &str) -> Running {
 }
 
 #[test]
-fn each_program_does_what_it_says() {
+fn each_example_program_prints_its_expected_output() {
     let map = Alone::start(&[]);
     map.call(&["put", "alice", "15"]).code(0);
     example(&map, "transfer").says("alice has 5 left");
@@ -37,7 +37,7 @@ fn each_program_does_what_it_says() {
 }
 
 #[test]
-fn a_killed_workers_job_is_given_to_another() {
+fn the_job_of_a_killed_worker_is_reassigned_to_another_worker() {
     let map = Alone::start(&[]);
     let first = example(&map, "queue");
     first.says("working on wash");
@@ -64,7 +64,7 @@ fn the_user_store_keeps_addresses_unique_and_pages_consistent() {
 }
 
 #[test]
-fn changes_are_printed_and_reads_are_chosen() {
+fn watch_prints_changes_and_get_accepts_every_read_consistency_level() {
     let map = Alone::start(&[]);
     let version = map.call(&["put", "w/a", "one\ttwo", "--json"]).code(0).json()["version"].clone();
     for reads in ["newest", "own", "within=1s", "any"] {
@@ -96,7 +96,7 @@ fn changes_are_printed_and_reads_are_chosen() {
 }
 
 #[test]
-fn a_change_of_members_that_takes_long_says_what_it_waits_for() {
+fn a_slow_membership_change_prints_the_reason_for_its_wait() {
     let mut remove = raftmap(&["member", "remove", "2", "--timeout", TIMEOUT, "--servers"]);
     Running::start(remove.arg(free_address().to_string())).says("waiting for a majority to answer");
 }

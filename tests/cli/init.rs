@@ -26,7 +26,7 @@ fn a_single_node_waits_for_init_and_a_second_init_changes_nothing() {
 }
 
 #[test]
-fn wrong_arguments_of_init_are_named() {
+fn init_reports_invalid_arguments_by_name() {
     let check = |args: &[&str], words: &str| {
         let said = run(&[&["init"], args].concat()).code(2).stderr;
         assert!(said.contains(words), "{said}");

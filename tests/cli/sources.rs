@@ -101,7 +101,7 @@ fn a_backup_is_read_through_pipes_and_gzip() {
 }
 
 #[test]
-fn another_kind_of_file_is_named() {
+fn a_file_that_is_no_backup_is_refused_with_its_actual_kind() {
     let folder = Folder::new();
     let export = folder.run("export --from map.backup").code(0).stdout;
     let converted = folder.backup().split(|byte| *byte == b'\n').collect::<Vec<_>>().join(&b"\r\n"[..]);
@@ -122,7 +122,7 @@ fn another_kind_of_file_is_named() {
 }
 
 #[test]
-fn another_kind_of_directory_is_named_and_left_as_it_is() {
+fn a_directory_that_is_no_data_directory_is_refused_with_its_kind_and_left_unchanged() {
     let folder = Folder::new();
     folder.run("cert new-cluster --out secrets").code(0);
     symlink("unmounted", folder.path("link")).unwrap();
@@ -150,7 +150,7 @@ fn another_kind_of_directory_is_named_and_left_as_it_is() {
 }
 
 #[test]
-fn a_damaged_backup_is_no_member_and_a_later_one_is_not_damaged() {
+fn check_tells_a_damaged_backup_from_a_backup_of_a_newer_format() {
     let folder = Folder::new();
     let mut bytes = folder.backup();
     bytes[100_000] ^= 1;
@@ -177,7 +177,7 @@ fn a_data_directory_is_exported_unless_it_is_damaged() {
 }
 
 #[test]
-fn a_dry_run_refuses_what_the_restore_would() {
+fn a_restore_dry_run_refuses_the_same_inputs_as_a_real_restore() {
     let folder = Folder::new();
     let dry = |words: &str| folder.run(&format!("restore --id 1 --from map.backup {words}"));
     assert!(
@@ -191,7 +191,7 @@ fn a_dry_run_refuses_what_the_restore_would() {
 
 /// Root is refused nothing, so as root the command runs as another user.
 #[test]
-fn a_file_that_is_not_allowed_is_named_with_its_owner() {
+fn a_permission_error_on_a_file_names_its_owner() {
     const OTHER: u32 = 65_534;
     let folder = Folder::new();
     let own = folder.0.path().metadata().unwrap().uid();

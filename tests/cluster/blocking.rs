@@ -43,7 +43,7 @@ fn threads_share_a_map_that_is_closed_by_its_last_handle() {
 }
 
 #[test]
-fn mirrors_and_watches_go_on_between_calls() {
+fn blocking_mirrors_and_watches_keep_receiving_changes_between_calls() {
     let dir = tempfile::tempdir().unwrap();
     let map = open(dir.path());
     let lease = map.lease(HOUR).unwrap();
@@ -67,7 +67,7 @@ async fn blocking_calls_work_within_an_async_task() {
 }
 
 #[test]
-fn the_directory_becomes_the_first_member_of_a_cluster_with_certificates() {
+fn the_directory_of_a_private_map_becomes_the_first_member_of_a_cluster_with_certificates() {
     let dir = tempfile::tempdir().unwrap();
     let (path, addresses) = (|name: &str| dir.path().join(name), free_addresses(2));
     open(path("1")).put("color", "green").unwrap();

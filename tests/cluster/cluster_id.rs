@@ -28,7 +28,7 @@ fn redis(client: &mut BufReader<TcpStream>, words: &[&str]) -> String {
 
 /// Both restored clusters have the same era, and give out the same indexes, versions and lock tokens.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_restore_from_one_source_is_a_gap_a_reload_and_a_lost_lock() {
+async fn a_client_sees_a_second_restore_of_one_backup_as_a_watch_gap_a_mirror_reload_and_a_lost_lock() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
     let (path, address) = (|name| dir.path().join(name), addresses[&1]);
     let source = Member::start(node_config(1, path("source"), address)).await;
@@ -92,7 +92,7 @@ async fn a_second_restore_from_one_source_is_a_gap_a_reload_and_a_lost_lock() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_an_empty_node_learns_the_id_before_the_first_answer() {
+async fn a_client_of_an_empty_node_learns_the_cluster_id_before_its_first_response() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
     let config = |id: u64| node_config(id, dir.path().join(id.to_string()), addresses[&id]);
     let joins = NodeOptions::of(config(2)).join([addresses[&1].into()]).without_vote();

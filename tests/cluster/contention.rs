@@ -31,7 +31,7 @@ async fn increment(map: &Clerk, attempts: &AtomicU64, scans: bool) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_beside_plain_writers_of_their_key_take_turns_and_all_count() {
+async fn transactions_that_contend_with_plain_writes_take_turns_and_lose_no_update() {
     let (nodes, attempts, is_over) =
         (Nodes::start(3).await, Arc::new(AtomicU64::new(0)), Arc::new(AtomicBool::new(false)));
     let (mut writers, mut transactions) = (JoinSet::new(), JoinSet::new());
@@ -79,7 +79,7 @@ async fn a_transaction_that_writes_nothing_has_its_reads_confirmed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_held_write_does_not_fill_the_window_of_its_client() {
+async fn a_write_held_back_by_a_turn_does_not_fill_the_request_window_of_its_client() {
     let nodes = Nodes::start(1).await;
     let (map, keys) = (nodes.clerk(), ["hot".into()]);
     map.put("opens", "the session").await.unwrap();

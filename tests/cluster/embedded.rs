@@ -10,7 +10,7 @@ use support::{Member, Nodes, WAIT_UNIT, eventually, finishes, free_address};
 
 /// It may ask for any port: who it is to others names the one that it got.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_runs_on_any_port() -> Result<(), Box<dyn Error>> {
+async fn a_single_node_can_listen_on_an_ephemeral_port() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     for start in 1..=2 {
         let node = Member::start(NodeConfig::new(1, dir.path(), "127.0.0.1:0".parse()?)).await;
@@ -68,7 +68,7 @@ async fn every_call_works_on_every_node() -> Result<(), Box<dyn Error>> {
 /// A clerk lives on the runtime in which it was made. What is called after that one's end ends at once, and
 /// is not lost in silence.
 #[test]
-fn a_clerk_without_its_runtime_leaves_nobody_waiting() -> Result<(), Box<dyn Error>> {
+fn calls_on_a_client_whose_runtime_has_ended_do_not_hang() -> Result<(), Box<dyn Error>> {
     without_its_runtime(tokio::runtime::Runtime::new()?)?;
     // This one has not begun any of its tasks when it ends.
     without_its_runtime(tokio::runtime::Builder::new_current_thread().enable_all().build()?)
@@ -95,7 +95,7 @@ fn without_its_runtime(first: tokio::runtime::Runtime) -> Result<(), Box<dyn Err
 
 /// Fault N18: the others work, and the address is dialled with pauses for as long as nobody is there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nobody_at_an_address_is_dialled_now_and_then_until_somebody_is() -> Result<(), Box<dyn Error>> {
+async fn a_client_redials_an_unreachable_address_until_a_node_listens_there() -> Result<(), Box<dyn Error>> {
     let mut nodes = Nodes::prepare(3);
     for id in [1, 2] {
         nodes.spawn_with(id, |options| options.wait_unit(WAIT_UNIT)).await;
@@ -131,7 +131,7 @@ async fn the_largest_value_goes_through_every_node_and_a_larger_one_is_refused_a
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn more_than_a_connection_holds_may_be_asked_for_at_once() -> Result<(), Box<dyn Error>> {
+async fn more_concurrent_calls_than_a_connection_allows_all_complete() -> Result<(), Box<dyn Error>> {
     let nodes = Nodes::start(3).await;
     let follower = nodes.leader().await % 3 + 1;
     // Three times what one connection queues, in each direction.
@@ -159,8 +159,7 @@ async fn more_than_a_connection_holds_may_be_asked_for_at_once() -> Result<(), B
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_clerk_of_a_node_that_has_stopped_says_so_and_leaves_nothing_in_doubt() -> Result<(), Box<dyn Error>>
-{
+async fn a_client_of_a_stopped_node_reports_the_stop_and_no_unknown_outcome() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let node = Member::start(NodeConfig::new(1, dir.path(), free_address())).await;
     let clerk = Clerk::clone(&node);
@@ -172,7 +171,7 @@ async fn a_clerk_of_a_node_that_has_stopped_says_so_and_leaves_nothing_in_doubt(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_in_its_general_form_is_no_success_where_nothing_was_stored() -> Result<(), Box<dyn Error>> {
+async fn a_generic_write_reports_no_success_when_it_stored_nothing() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let node = Member::start(NodeConfig::new(1, dir.path(), free_address())).await;
     // A deadline that no clock reaches is one, too.
@@ -188,7 +187,7 @@ async fn a_write_in_its_general_form_is_no_success_where_nothing_was_stored() ->
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_window_too_small_for_a_clerk_is_refused_at_the_door() -> Result<(), Box<dyn Error>> {
+async fn a_request_window_too_small_for_a_client_is_refused_at_node_start() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let mut config = NodeConfig::new(1, dir.path(), free_address());
     config.limits.window = 4;
@@ -198,7 +197,7 @@ async fn a_window_too_small_for_a_clerk_is_refused_at_the_door() -> Result<(), B
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn one_member_beyond_this_machine_is_enough_to_need_an_identity() -> Result<(), Box<dyn Error>> {
+async fn a_cluster_with_a_member_beyond_loopback_requires_a_certificate() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let mut config = NodeConfig::new(1, dir.path(), free_address());
     config.peers = [(1, config.listen), (2, "192.0.2.1:7001".parse()?)].into();
@@ -221,7 +220,7 @@ fn a_node_whose_runtime_has_ended_has_stopped() -> Result<(), Box<dyn Error>> {
 
 /// What still has the port can only let go of it while the next start waits.
 #[tokio::test]
-async fn a_node_is_restarted_at_once_on_a_runtime_of_one_thread() -> Result<(), Box<dyn Error>> {
+async fn a_node_can_be_restarted_immediately_on_a_single_threaded_runtime() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let config = NodeConfig::new(1, dir.path(), free_address());
     for life in 0..4 {
@@ -238,7 +237,8 @@ async fn a_node_is_restarted_at_once_on_a_runtime_of_one_thread() -> Result<(), 
 
 /// Its port is taken before its directory is touched: also where somebody has removed the lock file.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_start_leaves_the_directory_of_the_first_alone() -> Result<(), Box<dyn Error>> {
+async fn a_second_start_on_a_directory_in_use_leaves_that_directory_unchanged() -> Result<(), Box<dyn Error>>
+{
     let dir = tempfile::tempdir()?;
     let config = NodeConfig::new(1, dir.path(), free_address());
     let node = Member::start(config.clone()).await;
@@ -257,7 +257,7 @@ async fn a_second_start_leaves_the_directory_of_the_first_alone() -> Result<(), 
 
 /// Otherwise a start that comes to nothing leaves a directory behind, or begins a life in one.
 #[tokio::test]
-async fn the_address_is_taken_before_the_directory_is_touched() -> Result<(), Box<dyn Error>> {
+async fn a_node_binds_its_address_before_it_touches_its_directory() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let taken = UdpSocket::bind("127.0.0.1:0")?;
     let config = NodeConfig::new(1, dir.path().join("new"), taken.local_addr()?);
@@ -267,7 +267,7 @@ async fn the_address_is_taken_before_the_directory_is_touched() -> Result<(), Bo
 }
 
 #[test]
-fn what_no_network_could_work_with_is_refused_in_words() -> Result<(), Box<dyn Error>> {
+fn unroutable_peer_addresses_are_refused_at_start_with_a_message() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
     let runtime = tokio::runtime::Runtime::new()?;
     let mut config = NodeConfig::new(1, dir.path().join("1"), free_address());

@@ -52,17 +52,17 @@ async fn failing_sync(effect: Effect) -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_that_lost_the_bytes_is_final() -> Outcome {
+async fn a_failed_sync_that_lost_the_bytes_stops_the_node() -> Outcome {
     failing_sync(Effect::SyncDropped).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_sync_that_kept_the_bytes_is_final_too() -> Outcome {
+async fn a_failed_sync_that_kept_the_bytes_stops_the_node() -> Outcome {
     failing_sync(Effect::SyncKept).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_write_is_final() -> Outcome {
+async fn a_failed_log_write_stops_the_node() -> Outcome {
     let fs = ModelFs::new(8);
     let node = alone(&fs).await?;
     node.put("kept", "1").await?;
@@ -81,7 +81,7 @@ async fn a_failed_write_is_final() -> Outcome {
 
 /// Where a file system copies on write, writing over what is there takes room, too.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_in_place_without_room_waits_for_it_and_reads_go_on() -> Outcome {
+async fn a_log_overwrite_on_a_full_disk_waits_for_space_while_reads_continue() -> Outcome {
     let fs = ModelFs::new(12);
     let node = alone(&fs).await?;
     node.put("kept", "1").await?;
@@ -106,7 +106,7 @@ async fn a_write_in_place_without_room_waits_for_it_and_reads_go_on() -> Outcome
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_failed_directory_sync_under_a_snapshot_is_final() -> Outcome {
+async fn a_failed_directory_sync_during_a_snapshot_stops_the_node() -> Outcome {
     let fs = ModelFs::new(10);
     let node = with_log_of(2_000, &fs).await?;
     node.put("kept", "1").await?;

@@ -30,7 +30,7 @@ async fn cluster_version(member: &Member) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_needs_every_node_under_its_id_and_may_be_raced_and_repeated() {
+async fn init_needs_every_node_under_its_id_and_is_safe_to_race_and_repeat() {
     let (dir, members) = (tempfile::tempdir().unwrap(), members(3));
     let (one, _two) = (start(dir.path(), 1, &members).await, start(dir.path(), 2, &members).await);
     let early = init(&members, Duration::from_millis(700)).await;
@@ -72,7 +72,7 @@ async fn a_cancelled_init_is_finished_by_the_nodes() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_refuses_a_copied_address_and_the_nodes_say_that_they_wait_for_it() {
+async fn init_refuses_a_duplicate_advertised_address_and_the_nodes_report_that_they_wait_for_init() {
     let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
     let one = start(dir.path(), 1, &members).await;
     let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
@@ -90,7 +90,7 @@ async fn init_refuses_a_copied_address_and_the_nodes_say_that_they_wait_for_it()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_refuses_a_list_that_could_race_another() {
+async fn init_refuses_a_member_list_that_omits_another_waiting_node() {
     // On a machine that stalls, node 1 may answer too late to be missed.
     let refusal = async || {
         let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
@@ -102,7 +102,7 @@ async fn init_refuses_a_list_that_could_race_another() {
 }
 
 #[tokio::test]
-async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
+async fn init_refuses_an_inconsistent_member_list_immediately() {
     let check = async |members: &[(u64, Address)], words: &str| match init(members, DEADLINE).await {
         Err(InitError::Members(why)) => assert!(why.contains(words), "{why}"),
         other => panic!("{other:?}"),
@@ -116,7 +116,7 @@ async fn a_list_that_is_wrong_in_itself_is_refused_at_once() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn init_keeps_to_the_protocol_of_its_most_limited_member() {
+async fn init_uses_the_lowest_protocol_version_of_its_members() {
     let (dir, members) = (tempfile::tempdir().unwrap(), members(2));
     let config = node_config(2, dir.path().join("2"), members[1].1.socket().unwrap());
     let limited =

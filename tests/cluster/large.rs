@@ -37,7 +37,7 @@ async fn counter(nodes: &Nodes, id: u64, name: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_that_was_away_is_sent_the_changes_and_an_empty_one_the_whole_map() {
+async fn a_lagging_member_is_sent_only_the_changes_and_an_empty_member_the_whole_map() {
     let mut nodes = start([LITTLE; 3]).await;
     put(&nodes, 0..KEYS, 1).await;
     nodes.wait_all_applied().await;
@@ -72,7 +72,7 @@ async fn a_member_that_was_away_is_sent_the_changes_and_an_empty_one_the_whole_m
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_with_enough_memory_keeps_no_tables_and_a_voter_that_is_down_keeps_its_share_in_the_quota() {
+async fn a_member_with_enough_memory_keeps_no_tables_and_a_down_voter_still_limits_the_quota() {
     let mut nodes = start([LITTLE, LITTLE, 1 << 30]).await;
     put(&nodes, 0..KEYS / 2, 1).await;
     nodes.wait_equal().await;

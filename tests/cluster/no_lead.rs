@@ -4,7 +4,7 @@ use raftmap::MemberError;
 use support::{Nodes, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_without_a_target_passes_over_it() {
+async fn a_leadership_transfer_without_a_target_skips_a_no_lead_voter() {
     let mut nodes = Nodes::prepare(3);
     // Of equal candidates, the lowest id is the first.
     nodes.spawn_with(1, |options| options.no_lead()).await;

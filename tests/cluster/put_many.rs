@@ -5,7 +5,8 @@ use std::error::Error;
 use support::{Nodes, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_pair_has_its_own_version_and_a_repeated_key_its_last_value() -> Result<(), Box<dyn Error>> {
+async fn put_many_gives_each_pair_its_own_version_and_a_repeated_key_its_last_value()
+-> Result<(), Box<dyn Error>> {
     let nodes = Nodes::start(3).await;
     for node in nodes.running.values() {
         let pairs = (0..1_500).map(|number| (format!("key/{}", number % 700), number.to_string()));
@@ -20,7 +21,7 @@ async fn each_pair_has_its_own_version_and_a_repeated_key_its_last_value() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_refused_pair_ends_the_call_and_every_outcome_is_told() -> Result<(), Box<dyn Error>> {
+async fn a_refused_pair_ends_put_many_and_every_outcome_is_reported() -> Result<(), Box<dyn Error>> {
     let nodes = Nodes::start(1).await;
     let map = &nodes[1];
     let error = map.put_many([("a", "1"), ("", "2"), ("c", "3")]).await.err().ok_or("an empty key")?;

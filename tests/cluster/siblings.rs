@@ -77,7 +77,7 @@ async fn a_restored_node_waits_for_its_sibling_which_then_joins_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restored_node_does_not_serve_beside_another_with_its_id() {
+async fn a_restored_node_does_not_serve_while_another_node_has_its_id() {
     let machines = Machines::restored().await;
     let (first, twin) = (machines.addresses[&1], machines.addresses[&2]);
     let options = NodeOptions::from(node_config(1, machines.path(3), twin));
@@ -99,7 +99,7 @@ async fn a_restored_node_does_not_serve_beside_another_with_its_id() {
 
 /// `LINEAGE` says nothing of the writes: only the log shows them.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_sibling_with_writes_is_fenced_and_keeps_them() {
+async fn a_restored_sibling_with_its_own_writes_is_fenced_and_keeps_those_writes() {
     let machines = Machines::restored().await;
     for id in [1, 2] {
         let alone = Member::start(machines.alone(id)).await;

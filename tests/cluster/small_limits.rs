@@ -18,7 +18,7 @@ async fn delete_all_removes_keys_of_any_length() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_that_could_not_be_renewed_is_not_stored() {
+async fn a_lease_key_too_long_to_be_renewed_is_not_stored() {
     let nodes = node().await;
     let (map, half) = (&nodes[1], "k".repeat(1_500));
     let within = map.within(&half);

@@ -17,7 +17,7 @@ fn restored(source: &Path, dir: &Path) -> Map {
 }
 
 #[test]
-fn a_backup_amid_writes_holds_one_state_with_all_that_was_acknowledged() {
+fn a_backup_during_writes_is_consistent_and_holds_every_acknowledged_write() {
     let home = tempfile::tempdir().unwrap();
     let (map, file) = (Map::open(home.path().join("map")).unwrap(), home.path().join("backup"));
     map.load((0..30).map(|number| (format!("between/{number}"), vec![7; 100_000]))).unwrap();
@@ -40,7 +40,7 @@ fn a_backup_amid_writes_holds_one_state_with_all_that_was_acknowledged() {
 }
 
 #[test]
-fn a_restored_private_map_has_all_its_calls() {
+fn a_restored_private_map_supports_all_calls() {
     let home = tempfile::tempdir().unwrap();
     let [old, file, new] = ["old", "backup", "new"].map(|name| home.path().join(name));
     let map = Map::open(&old).unwrap();
@@ -60,7 +60,7 @@ fn a_restored_private_map_has_all_its_calls() {
 }
 
 #[test]
-fn a_read_only_map_gives_a_backup_and_takes_no_load() {
+fn a_read_only_map_can_be_backed_up_but_refuses_a_bulk_load() {
     let home = tempfile::tempdir().unwrap();
     let [dir, file, new] = ["map", "backup", "new"].map(|name| home.path().join(name));
     Map::open(&dir).unwrap().put("key", "value").unwrap();
@@ -94,7 +94,7 @@ fn a_damaged_directory_is_salvaged_up_to_the_damage() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_member_and_a_remote_client_back_a_cluster_up() {
+async fn a_backup_can_be_taken_from_each_member_and_from_a_remote_client() {
     let nodes = Nodes::start(3).await;
     let file = nodes.dir.path().join("backup");
     for (pairs, member) in (1..).zip(nodes.running.values()) {
@@ -111,7 +111,7 @@ async fn each_member_and_a_remote_client_back_a_cluster_up() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_that_fails_keeps_the_earlier_file_and_leaves_nothing() {
+async fn a_failed_backup_keeps_the_earlier_file_and_leaves_no_temporary_file() {
     let home = tempfile::tempdir().unwrap();
     let (node, file) = (Node::open(home.path().join("map")).await.unwrap(), home.path().join("backup"));
     let (earlier, map) = (node.backup(&file).await.unwrap(), node.clerk());

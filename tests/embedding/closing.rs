@@ -64,7 +64,7 @@ fn a_close_ends_the_calls_that_wait_in_other_threads() {
 }
 
 #[test]
-fn a_write_that_races_a_close_is_stored_unless_it_says_otherwise() {
+fn a_write_that_races_a_close_is_stored_unless_its_error_says_it_was_not() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
         let (map, server) = kind.map(dir.path());
@@ -106,7 +106,7 @@ fn the_keys_of_a_closed_client_expire() {
 }
 
 #[test]
-fn a_closed_member_does_not_go_on_through_the_others() {
+fn the_handle_of_a_closed_member_does_not_fail_over_to_other_members() {
     let (dir, addresses) = (tempfile::tempdir().unwrap(), free_addresses(2));
     let config = |id: u64| node_config(id, dir.path().join(id.to_string()), addresses[&id]);
     let first = Map::start(config(1)).unwrap().with_deadline(DEADLINE);
@@ -141,7 +141,7 @@ fn each_of_several_closes_returns_only_once_the_map_is_closed() {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn the_threads_end_although_handles_remain() {
+fn a_close_ends_the_threads_although_handles_remain() {
     crate::child::isolated(|dir| {
         let threads = || std::fs::read_dir("/proc/self/task").unwrap().count();
         let before = threads();
@@ -157,7 +157,7 @@ fn the_threads_end_although_handles_remain() {
 }
 
 #[test]
-fn the_node_is_observed_without_async_and_does_not_keep_its_map_open() {
+fn a_blocking_node_observer_works_without_async_and_does_not_keep_its_map_open() {
     for kind in KINDS {
         let dir = tempfile::tempdir().unwrap();
         let (map, _server) = kind.map(dir.path());
@@ -176,7 +176,7 @@ fn the_node_is_observed_without_async_and_does_not_keep_its_map_open() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_client_of_a_private_node_ends_with_it() {
+async fn the_client_of_a_private_node_fails_once_that_node_stops() {
     for stop in ["shutdown", "crash", "drop"] {
         let dir = tempfile::tempdir().unwrap();
         let node = Node::open(dir.path()).await.unwrap();
@@ -193,7 +193,7 @@ async fn the_client_of_a_private_node_ends_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_client_of_a_member_goes_on_through_the_others() {
+async fn the_client_of_a_stopped_member_fails_over_to_the_other_members() {
     let mut cluster = Nodes::start(3).await;
     let clerk = cluster[3].with_deadline(DEADLINE);
     let lock = clerk.lease(HOUR).await.unwrap().lock("job").await.unwrap();

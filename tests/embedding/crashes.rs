@@ -153,24 +153,24 @@ impl Explorer {
 }
 
 #[tokio::test]
-async fn a_first_open() {
+async fn a_crash_at_any_disk_call_of_a_first_open_is_recovered() {
     let explorer = Explorer::new(OpenOptions::new());
     let disk = ModelFs::new(explorer.seed);
     explorer.explore(disk, Acked::new()).await;
 }
 
 #[tokio::test]
-async fn an_open_after_a_close() {
+async fn a_crash_at_any_disk_call_of_a_reopen_after_a_close_is_recovered() {
     Explorer::new(OpenOptions::new()).explore_second_run(true).await;
 }
 
 #[tokio::test]
-async fn an_open_after_a_crash() {
+async fn a_crash_at_any_disk_call_of_a_reopen_after_a_crash_is_recovered() {
     Explorer::new(OpenOptions::new()).explore_second_run(false).await;
 }
 
 /// Its log is so short that each run writes a snapshot while it holds the lock.
 #[tokio::test]
-async fn an_open_with_snapshots_and_the_wall_clock() {
+async fn a_crash_at_any_disk_call_of_a_reopen_with_snapshots_and_wall_clock_ttls_is_recovered() {
     Explorer::new(OpenOptions::new().max_raft_state(2_000).wall_clock_ttls()).explore_second_run(false).await;
 }

@@ -88,7 +88,7 @@ async fn reopen(dir: &Path) -> Node {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_shutdown_or_a_drop_ends_each_write_in_flight_definitely() {
+async fn a_shutdown_or_a_drop_gives_each_write_in_flight_a_definite_outcome() {
     for round in 0..6 {
         let dir = tempfile::tempdir().unwrap();
         let stop =
@@ -149,7 +149,7 @@ pub(crate) async fn unknown_write(map: &Clerk) -> Pending {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_deadline_is_kept_and_its_pending_holds_up_no_other_write() {
+async fn a_write_that_times_out_as_unknown_blocks_no_other_write_and_can_be_resolved() {
     let dir = tempfile::tempdir().unwrap();
     let map = Node::open(dir.path()).await.unwrap();
     let pending = unknown_write(&map).await;
@@ -160,7 +160,7 @@ async fn a_deadline_is_kept_and_its_pending_holds_up_no_other_write() {
 }
 
 #[test]
-fn all_rows_can_be_rewritten_from_a_snapshot() {
+fn all_rows_can_be_rewritten_while_iterating_a_read_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     // A member with this memory lets its snapshots keep 4 MiB alive.
     let map = Map::open_with(dir.path(), OpenOptions::new().memory(128 << 20)).unwrap();

@@ -89,7 +89,7 @@ fn a_relative_path_is_resolved_at_the_call_and_not_when_its_future_is_polled() {
 }
 
 #[test]
-fn an_identity_is_reloaded_from_where_it_was_loaded() {
+fn an_identity_is_reloaded_from_its_original_path() {
     use raftmap::net::identity::{issue_node, new_cluster};
     child::isolated(|home| {
         set_current_dir(home).unwrap();
@@ -106,7 +106,7 @@ fn an_identity_is_reloaded_from_where_it_was_loaded() {
 }
 
 #[test]
-fn a_link_that_is_pointed_elsewhere_is_not_followed() {
+fn retargeting_a_symlink_to_the_data_directory_does_not_affect_an_open_map() {
     let home = tempfile::tempdir().unwrap();
     let [own, other, link] = ["own", "other", "link"].map(|name| home.path().join(name));
     let before = other_map(&other);
@@ -121,7 +121,7 @@ fn a_link_that_is_pointed_elsewhere_is_not_followed() {
 }
 
 #[test]
-fn a_directory_that_is_moved_stays_in_use_and_its_successor_is_left_alone() {
+fn a_moved_data_directory_stays_in_use_and_a_new_directory_at_its_path_is_untouched() {
     for (from, now_at) in [("parent", "moved/data"), ("parent/data", "moved")] {
         let home = tempfile::tempdir().unwrap();
         let dir = home.path().join("parent/data");
@@ -135,7 +135,7 @@ fn a_directory_that_is_moved_stays_in_use_and_its_successor_is_left_alone() {
 }
 
 #[test]
-fn a_node_whose_directory_is_deleted_stops_and_its_successor_is_left_alone() {
+fn a_node_whose_directory_is_deleted_stops_and_a_new_directory_at_its_path_is_untouched() {
     let home = tempfile::tempdir().unwrap();
     let dir = home.path().join("data");
     let map = with_short_log(&dir).with_deadline(DEADLINE);
@@ -155,7 +155,7 @@ fn put_files(dir: &Path, names: &[&str]) {
 }
 
 #[test]
-fn other_files_stay_as_they_are_in_a_new_directory_and_in_a_used_one() {
+fn foreign_files_in_a_new_or_used_data_directory_stay_unchanged() {
     let names = [
         "notes.txt",
         "tmp-quarterly-report.csv",
@@ -232,7 +232,7 @@ fn a_text_file_under_the_name_of_a_state_file_is_not_replaced() {
 }
 
 #[test]
-fn nothing_is_written_through_a_link_named_lock() {
+fn nothing_is_written_through_a_symlink_named_like_the_lock_file() {
     let home = tempfile::tempdir().unwrap();
     let [dir, target] = ["data", "daemon.pid"].map(|name| home.path().join(name));
     other_map(&dir);

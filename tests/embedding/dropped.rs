@@ -84,14 +84,14 @@ async fn drop_every_call(map: &Clerk, node: &Node) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_calls_of_a_private_map() {
+async fn cancelling_any_call_of_a_private_map_at_any_await_leaves_the_map_usable() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::open(dir.path()).await.unwrap();
     drop_every_call(&node, &node).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_calls_of_a_remote_client() {
+async fn cancelling_any_call_of_a_remote_client_at_any_await_leaves_the_client_usable() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
     let member = Member::start(node_config(1, dir.path(), address)).await;
     let map = Clerk::connect(&[address], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE);
@@ -99,7 +99,7 @@ async fn the_calls_of_a_remote_client() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup() {
+async fn cancelling_a_backup_at_any_await_leaves_no_temporary_file() {
     let (dir, out, address) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap(), free_address());
     let member = Member::start(node_config(1, dir.path(), address)).await;
     member.put("key", "value").await.unwrap();
@@ -115,7 +115,7 @@ async fn a_backup() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn opening_starting_and_stopping() {
+async fn cancelling_an_open_start_or_shutdown_at_any_await_frees_the_directory_and_the_port() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
     let (private, member) = (dir.path().join("private"), dir.path().join("member"));
     let reopen = async || {

@@ -47,7 +47,7 @@ fn check_released(kind: Kind, dir: &Path, server: Option<Map>) {
 }
 
 #[test]
-fn the_last_handles_may_be_dropped_at_the_end_of_a_thread() {
+fn the_last_handles_can_be_dropped_in_a_thread_local_destructor() {
     isolated(|dir| {
         for kind in KINDS {
             at_the_end_of_a_thread(dir, |dir| {
@@ -63,7 +63,7 @@ fn the_last_handles_may_be_dropped_at_the_end_of_a_thread() {
 }
 
 #[test]
-fn every_call_works_at_the_end_of_a_thread() {
+fn every_call_works_in_a_thread_local_destructor() {
     isolated(|dir| {
         at_the_end_of_a_thread(dir, |dir| {
             let (map, _) = Kind::Start.map(dir);
@@ -108,7 +108,7 @@ async fn async_handles(dir: &Path) -> impl Sized + use<> {
 }
 
 #[test]
-fn async_handles_may_be_dropped_at_the_end_of_a_thread_and_after_their_runtime() {
+fn async_handles_can_be_dropped_in_a_thread_local_destructor_and_after_their_runtime() {
     isolated(|dir| {
         for outlives_its_runtime in [false, true] {
             at_the_end_of_a_thread(&dir.join(outlives_its_runtime.to_string()), |dir| {

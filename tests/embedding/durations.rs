@@ -59,7 +59,7 @@ async fn check_deadlines(map: &Clerk, time: Duration) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn deadlines_and_timeouts() {
+async fn extreme_deadlines_and_timeouts_cause_no_panic() {
     let (dir, address, options) = (tempfile::tempdir().unwrap(), free_address(), ConnectOptions::default());
     let private = Node::open(dir.path().join("private")).await.unwrap();
     let member = Member::start(node_config(1, dir.path().join("member"), address)).await;
@@ -87,7 +87,7 @@ async fn deadlines_and_timeouts() {
 }
 
 #[tokio::test]
-async fn ttls() {
+async fn extreme_ttls_expire_immediately_or_last_for_decades() {
     let dir = tempfile::tempdir().unwrap();
     let map = Node::open(dir.path()).await.unwrap();
     for ttl in DURATIONS {
@@ -109,7 +109,7 @@ async fn ttls() {
 }
 
 #[test]
-fn blocking_waits() {
+fn blocking_waits_accept_extreme_timeouts() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     let lease = map.lease(DEADLINE).unwrap();
@@ -130,7 +130,7 @@ fn blocking_waits() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_options_of_a_node() {
+async fn extreme_durations_in_node_options_cause_no_panic() {
     for time in DURATIONS {
         let dir = tempfile::tempdir().unwrap();
         let config = |name: &str| node_config(1, dir.path().join(name), free_address());
@@ -173,7 +173,7 @@ impl MapReduce for Nothing {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_options_of_applications() {
+async fn extreme_durations_in_mapreduce_and_redis_options_cause_no_panic() {
     let dir = tempfile::tempdir().unwrap();
     let (map, text) = (Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("text"));
     std::fs::write(&text, "a").unwrap();

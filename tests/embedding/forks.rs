@@ -45,7 +45,7 @@ fn in_a_child<T>(inherited: T, work: impl FnOnce(T)) -> (T, Child) {
 }
 
 #[test]
-fn every_call_of_a_child_fails_and_the_parent_goes_on() {
+fn every_call_in_a_forked_child_fails_and_the_parent_continues() {
     isolated(|dir| {
         for kind in KINDS {
             let (map, server) = kind.map(dir);
@@ -67,7 +67,7 @@ fn every_call_of_a_child_fails_and_the_parent_goes_on() {
 }
 
 #[test]
-fn a_child_takes_no_lock_that_a_thread_of_the_parent_held() {
+fn a_forked_child_does_not_wait_for_a_mutex_that_a_parent_thread_held() {
     isolated(|dir| {
         let (map, is_done) = (Map::open(dir).unwrap(), AtomicBool::new(false));
         let (lock, mirror) =
@@ -95,7 +95,7 @@ fn a_child_takes_no_lock_that_a_thread_of_the_parent_held() {
 }
 
 #[test]
-fn a_child_has_maps_of_its_own() {
+fn a_forked_child_can_open_its_own_maps() {
     isolated(|dir| {
         let of_the_parent = Kind::Connect.map(dir);
         of_the_parent.0.put("key", "value").unwrap();
@@ -110,7 +110,7 @@ fn a_child_has_maps_of_its_own() {
 }
 
 #[test]
-fn a_child_leaves_an_async_node_running() {
+fn a_forked_child_leaves_the_async_node_of_its_parent_running() {
     isolated(|dir| {
         let runtime = tokio::runtime::Runtime::new().unwrap();
         let node = runtime.block_on(Node::open(dir)).unwrap();
@@ -126,7 +126,7 @@ fn a_child_leaves_an_async_node_running() {
 }
 
 #[test]
-fn a_close_unlocks_the_directory_although_a_child_has_inherited_its_lock() {
+fn a_close_unlocks_the_directory_although_a_forked_child_has_inherited_the_lock() {
     isolated(|dir| {
         let (map, _child) = in_a_child(Map::open(dir).unwrap(), drop);
         map.close().unwrap();

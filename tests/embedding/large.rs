@@ -74,7 +74,7 @@ fn a_map_that_outgrows_its_memory_keeps_every_pair_across_restarts() {
 }
 
 #[test]
-fn a_map_that_fits_writes_no_table_and_moves_to_one_when_it_is_opened_with_less_memory() {
+fn a_map_that_fits_in_memory_writes_no_table_until_it_is_reopened_with_less_memory() {
     let dir = tempfile::tempdir().unwrap();
     for is_compacted in [false, true] {
         let dir = dir.path().join(is_compacted.to_string());
@@ -153,7 +153,7 @@ fn tables_stay_in_proportion_to_the_live_pairs_and_shrink_after_deletes() {
 }
 
 #[test]
-fn ttls_are_refused_beyond_their_memory_and_locks_go_on() {
+fn ttls_are_refused_beyond_their_memory_limit_and_locks_still_work() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open_with(dir.path(), options()).unwrap();
     fill(&map, 1);
@@ -173,7 +173,7 @@ fn ttls_are_refused_beyond_their_memory_and_locks_go_on() {
 }
 
 #[test]
-fn a_quota_refuses_new_keys_and_takes_overwrites_of_cold_ones() {
+fn a_full_quota_refuses_new_keys_and_accepts_overwrites_of_keys_on_disk() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open_with(dir.path(), options()).unwrap();
     fill(&map, 1);
@@ -211,7 +211,7 @@ fn a_damaged_table_stops_the_map_and_no_key_reads_as_absent() {
 }
 
 #[tokio::test]
-async fn a_full_disk_refuses_values_and_deletes_lead_out_of_it() {
+async fn a_full_disk_refuses_puts_and_accepts_deletes_that_free_space() {
     let disk = ModelFs::new(1);
     disk.set_quota(Some(6 << 20));
     let open = || finishes(Node::open_on(disk.clone(), "/map".into(), options()));

@@ -11,7 +11,7 @@ use support::{eventually, pause};
 use crate::handles::HOUR;
 
 #[test]
-fn a_timeout_of_zero_finds_a_free_lock_and_a_new_holder() {
+fn a_zero_timeout_still_acquires_a_free_lock_and_observes_a_new_holder() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     let (lease, mut election) = (map.lease(HOUR).unwrap(), map.observe("job").unwrap());
@@ -36,7 +36,7 @@ async fn cancel_after(polls: usize, mut call: Pin<Box<dyn Future<Output = ()> + 
 }
 
 #[tokio::test]
-async fn a_call_that_is_cancelled_at_any_point_leaves_no_key() {
+async fn a_lease_call_that_is_cancelled_at_any_point_leaves_no_key() {
     let dir = tempfile::tempdir().unwrap();
     let map = Node::open(dir.path()).await.unwrap();
     let lease = map.lease(HOUR).await.unwrap();
@@ -89,7 +89,7 @@ async fn a_dropped_lease_leaves_no_task() {
 }
 
 #[test]
-fn a_release_says_so_if_a_write_has_left_the_claimed_key_behind() {
+fn releasing_a_claim_whose_key_was_overwritten_reports_claim_lost() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     let lease = map.lease(HOUR).unwrap();

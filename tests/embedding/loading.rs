@@ -26,7 +26,7 @@ fn content(map: &Map) -> Vec<(String, String)> {
 }
 
 #[test]
-fn a_failed_put_many_has_a_result_for_each_pair_that_it_took() {
+fn a_failed_put_many_has_a_result_for_each_pair_that_it_consumed() {
     for keys in [10_000, 7] {
         let (map, _dir) = open();
         map.set_quota(Some(20_000)).unwrap();
@@ -68,7 +68,7 @@ fn a_load_keeps_the_last_value_of_each_key_also_after_a_reopen() {
 }
 
 #[test]
-fn a_load_takes_values_of_every_length_and_only_one_transaction_ahead() {
+fn a_bulk_load_accepts_values_of_every_length_and_reads_only_one_transaction_ahead() {
     let (map, _dir) = open();
     let lengths = [0, 1 << 20, 1, 600_000, 600_000, 0, 1 << 20, 1 << 20, 999];
     let key = |number: usize| vec![number as u8; 4_096];
@@ -85,7 +85,7 @@ fn a_load_takes_values_of_every_length_and_only_one_transaction_ahead() {
 }
 
 #[test]
-fn a_load_passes_through_a_log_that_is_shorter_than_its_transactions() {
+fn a_bulk_load_succeeds_with_a_log_bound_smaller_than_its_transactions() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open_with(dir.path(), OpenOptions::new().max_raft_state(1_000)).unwrap();
     assert_eq!(map.with_deadline(DEADLINE).load(rows(4_000)).unwrap(), 4_000);
@@ -93,7 +93,7 @@ fn a_load_passes_through_a_log_that_is_shorter_than_its_transactions() {
 }
 
 #[tokio::test]
-async fn a_dropped_load_leaves_its_first_rows_and_a_dropped_put_many_no_call() {
+async fn a_cancelled_bulk_load_keeps_its_first_rows_and_a_cancelled_put_many_leaves_no_call_pending() {
     let dir = tempfile::tempdir().unwrap();
     let node = raftmap::Node::open(dir.path()).await.unwrap();
     let map = node.with_deadline(DEADLINE);
@@ -141,7 +141,7 @@ fn all_rows_before_an_error_of_the_iterator_are_stored() {
 }
 
 #[test]
-fn a_load_stores_the_rows_that_fit_the_quota_and_resumes() {
+fn a_bulk_load_stores_the_rows_that_fit_the_quota_and_can_be_resumed() {
     let (map, _dir) = open();
     map.set_quota(Some(100_000)).unwrap();
     let mut rest = rows(3_000);
@@ -235,7 +235,7 @@ async fn a_client_loads_a_cluster_of_any_version_and_with_small_limits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_unknown_outcome_stays_unknown_and_names_its_rows() {
+async fn a_bulk_load_with_an_unknown_outcome_reports_the_rows_in_doubt() {
     let mut nodes = Nodes::pair_with_lasting_leader().await;
     nodes[1].put("opens", "the session").await.unwrap();
     nodes.crash(2);

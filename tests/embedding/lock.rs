@@ -13,7 +13,7 @@ fn waiting(timeout: Duration) -> OpenOptions {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_second_open_in_one_process_says_so_without_waiting() {
+async fn a_second_open_in_the_same_process_fails_without_waiting() {
     let dir = tempfile::tempdir().unwrap();
     let config = NodeConfig::new(1, dir.path(), free_address());
     let _first = Node::start(config.clone()).await.unwrap();
@@ -25,7 +25,7 @@ async fn a_second_open_in_one_process_says_so_without_waiting() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_was_dropped_or_whose_open_was_is_waited_for() {
+async fn an_open_waits_for_the_directory_lock_of_a_dropped_node_or_a_cancelled_open() {
     let dir = tempfile::tempdir().unwrap();
     for _ in 0..3 {
         drop(Node::open(dir.path()).await.unwrap());
@@ -38,7 +38,7 @@ async fn a_node_that_was_dropped_or_whose_open_was_is_waited_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_holder_is_waited_for_as_long_as_the_option_says() {
+async fn an_open_waits_for_another_holder_of_the_directory_lock_up_to_the_lock_timeout() {
     use raftmap::storage::fs::{Claim, Fs};
     let dir = tempfile::tempdir().unwrap();
     let holder = raftmap::storage::os::OsFs.claim(dir.path(), Claim::Write).unwrap();
@@ -53,7 +53,7 @@ async fn another_holder_is_waited_for_as_long_as_the_option_says() {
 /// It would keep the lock after this process is killed.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_program_that_the_application_runs_inherits_no_file_of_the_map() {
+fn a_child_process_inherits_no_file_descriptor_of_the_map() {
     let dir = tempfile::tempdir().unwrap();
     let _map = Map::open(dir.path()).unwrap();
     let listed = std::process::Command::new("ls").args(["-l", "/proc/self/fd"]).output().unwrap();

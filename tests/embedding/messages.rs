@@ -3,7 +3,7 @@
 use raftmap::blocking::Map;
 
 #[test]
-fn a_damaged_map_is_told_of_its_backup_and_of_salvage() {
+fn the_error_for_a_damaged_private_map_suggests_a_backup_and_salvage() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     for key in ["first", "second"] {

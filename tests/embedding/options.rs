@@ -22,7 +22,7 @@ async fn the_quota_follows_the_memory_option_unless_the_disk_allows_more() {
 }
 
 #[test]
-fn a_size_that_cannot_be_meant_is_refused() {
+fn implausibly_small_memory_and_quota_sizes_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     for bytes in [0, 4_096] {
         let refused = Map::open_with(dir.path(), OpenOptions::new().memory(bytes));

@@ -30,7 +30,7 @@ async fn killed(dir: &Path) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_read_works_and_nothing_changes() {
+async fn a_read_only_map_serves_every_read_and_changes_no_file() {
     let dir = tempfile::tempdir().unwrap();
     killed(dir.path()).await;
     fs::remove_file(dir.path().join("LOCK")).unwrap();
@@ -61,7 +61,7 @@ async fn every_read_works_and_nothing_changes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_write_is_refused() {
+async fn a_read_only_map_refuses_every_write() {
     let dir = tempfile::tempdir().unwrap();
     killed(dir.path()).await;
     let map = Node::open_with(dir.path(), reading()).await.unwrap();
@@ -99,7 +99,7 @@ async fn every_write_is_refused() {
 }
 
 #[test]
-fn no_map_is_created() {
+fn a_read_only_open_creates_no_map() {
     let dir = tempfile::tempdir().unwrap();
     let before = tree(dir.path());
     for path in [dir.path(), &dir.path().join("absent/map")] {
@@ -110,7 +110,7 @@ fn no_map_is_created() {
 }
 
 #[test]
-fn readers_share_a_directory_and_a_writer_does_not() {
+fn read_only_opens_share_a_directory_and_exclude_a_writer() {
     let dir = tempfile::tempdir().unwrap();
     let is_in_use = |options: OpenOptions| {
         let opened = Map::open_with(dir.path(), options.lock_timeout(Duration::ZERO));

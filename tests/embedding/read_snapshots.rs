@@ -3,7 +3,7 @@
 use raftmap::blocking::Map;
 
 #[test]
-fn a_key_that_comes_and_goes_beside_a_large_value_costs_a_snapshot_little() {
+fn churn_of_a_key_beside_a_large_value_retains_little_memory_for_a_read_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     map.put("report", vec![7; 1 << 20]).unwrap();

@@ -59,7 +59,7 @@ async fn a_sole_voter_serves_every_read_on_the_callers_thread() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_of_a_cluster_serves_on_the_callers_thread_what_needs_no_quorum() {
+async fn a_cluster_member_serves_reads_that_need_no_quorum_on_the_callers_thread() {
     let mut nodes = Nodes::start(3).await;
     let version = nodes[1].put("key", "value").await.unwrap();
     nodes.wait_all_applied().await;
@@ -104,7 +104,7 @@ async fn a_task_that_only_reads_lets_the_other_tasks_of_its_thread_run() {
 }
 
 #[tokio::test]
-async fn a_range_is_read_backwards_over_many_pages_here_and_from_a_server() {
+async fn a_range_is_read_backwards_over_many_pages_locally_and_remotely() {
     let nodes = Nodes::start(1).await;
     let all: Vec<String> = (0..500).map(|number| format!("{number:03}")).collect();
     nodes[1].within("in/").put_many(all.iter().map(|key| (key, "value"))).await.unwrap();

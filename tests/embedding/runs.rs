@@ -23,7 +23,7 @@ async fn level(node: &Node) -> u16 {
 }
 
 #[tokio::test]
-async fn a_single_node_has_transactions_after_a_kill_at_any_call_of_its_first_start() {
+async fn a_single_node_supports_transactions_after_a_kill_at_any_disk_call_of_its_first_start() {
     let dir = tempfile::tempdir().unwrap();
     let start = async |disk: &ModelFs| {
         let config = raftmap::NodeConfig {
@@ -48,7 +48,7 @@ async fn a_single_node_has_transactions_after_a_kill_at_any_call_of_its_first_st
 }
 
 #[tokio::test]
-async fn an_upgraded_single_node_keeps_its_way_back_and_a_private_map_has_all_calls() {
+async fn an_upgraded_single_node_stays_downgradable_but_a_private_open_raises_the_cluster_version() {
     let dir = tempfile::tempdir().unwrap();
     let options = || NodeOptions::of(node_config(1, dir.path(), free_address()));
     let old = Member::start(options().max_protocol(1)).await;
@@ -69,7 +69,7 @@ async fn an_upgraded_single_node_keeps_its_way_back_and_a_private_map_has_all_ca
 }
 
 #[test]
-fn runs_that_exit_leave_no_sessions() {
+fn processes_that_exit_without_closing_the_map_leave_no_sessions() {
     if let Some(dir) = child::dir() {
         let map = Map::open(dir).unwrap();
         map.add("runs", 1).unwrap();
@@ -98,7 +98,7 @@ async fn hold_all(map: &Clerk) -> u64 {
 }
 
 #[tokio::test]
-async fn the_keys_of_leases_go_and_other_keys_with_a_ttl_stay() {
+async fn a_reopen_removes_the_keys_of_leases_and_keeps_other_keys_with_a_ttl() {
     for (closes, snapshots) in [(false, false), (false, true), (true, false), (true, true)] {
         let dir = tempfile::tempdir().unwrap();
         let options = OpenOptions::new().max_raft_state(64 << 10);
@@ -131,7 +131,7 @@ async fn the_keys_of_leases_go_and_other_keys_with_a_ttl_stay() {
 
 /// That client may still be running, and relies on its lock until the lease ends.
 #[tokio::test]
-async fn a_network_client_loses_its_session_and_keeps_its_lock() {
+async fn a_private_reopen_drops_the_session_of_a_remote_client_and_keeps_its_lock() {
     let (dir, address) = (tempfile::tempdir().unwrap(), free_address());
     let served = Member::start(node_config(1, dir.path(), address)).await;
     let client = Clerk::connect(&[address], &ConnectOptions::default()).unwrap().with_deadline(DEADLINE);
@@ -179,7 +179,7 @@ fn let_hours_pass(dir: &Path, hours: i64) {
 }
 
 #[tokio::test]
-async fn ttls_run_on_between_two_runs_with_the_wall_clock() {
+async fn wall_clock_ttls_keep_running_while_the_map_is_closed() {
     let home = tempfile::tempdir().unwrap();
     let (dir, on, off) = (home.path(), OpenOptions::new().wall_clock_ttls(), OpenOptions::new());
     let first = open(dir, off.clone()).await;
@@ -218,7 +218,7 @@ async fn ttls_run_on_between_two_runs_with_the_wall_clock() {
 }
 
 #[tokio::test]
-async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_counts_three() {
+async fn two_of_three_voters_serve_when_the_first_stops_as_soon_as_it_reports_three_voters() {
     for _ in 0..2 {
         let mut nodes = Nodes::prepare(3);
         let all = [1, 2, 3].map(|id| nodes.address(id).into());

@@ -33,7 +33,7 @@ async fn counter(node: &Node, name: &str) -> u64 {
 
 #[cfg(target_os = "linux")]
 #[test]
-fn every_run_with_one_write_stays_small() {
+fn many_runs_with_one_write_each_keep_the_directory_small() {
     let written = || {
         let io = std::fs::read_to_string("/proc/self/io").unwrap();
         io.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
@@ -52,7 +52,7 @@ fn every_run_with_one_write_stays_small() {
 }
 
 #[tokio::test]
-async fn runs_that_never_close_stay_small_too() {
+async fn runs_that_never_close_the_map_keep_the_directory_small() {
     let dir = tempfile::tempdir().unwrap();
     for run in 0..30 {
         let node = Node::open(dir.path()).await.unwrap();
@@ -65,7 +65,7 @@ async fn runs_that_never_close_stay_small_too() {
 }
 
 #[tokio::test]
-async fn a_directory_with_files_of_full_size_becomes_small() {
+async fn a_directory_with_full_size_segments_shrinks_on_reopen() {
     let dir = tempfile::tempdir().unwrap();
     let node = Node::start(NodeConfig::new(1, dir.path(), ([127, 0, 0, 1], 0).into())).await.unwrap();
     node.with_deadline(DEADLINE).put("key", "value").await.unwrap();
@@ -116,7 +116,7 @@ async fn overwrites_and_small_deletes_cause_no_snapshot() {
 }
 
 #[test]
-fn compact_returns_once_the_space_is_back() {
+fn compact_returns_only_after_the_disk_space_is_freed() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     for _ in 0..3 {
@@ -136,7 +136,7 @@ fn compact_returns_once_the_space_is_back() {
 }
 
 #[test]
-fn writes_go_on_beside_compactions() {
+fn writes_continue_during_compactions() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap();
     std::thread::scope(|scope| {
@@ -152,7 +152,7 @@ fn writes_go_on_beside_compactions() {
 }
 
 #[test]
-fn a_client_has_nothing_to_compact() {
+fn compact_on_a_remote_client_is_refused() {
     let own = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let map = Map::connect(&[own.local_addr().unwrap().into()], &ConnectOptions::default()).unwrap();
     let refused = map.compact().unwrap_err().to_string();
@@ -184,7 +184,7 @@ async fn a_log_without_a_bound_is_compacted_on_request() {
 }
 
 #[tokio::test]
-async fn a_disk_without_room_for_the_next_file_refuses_a_write_and_a_compaction() {
+async fn a_disk_without_room_for_the_next_segment_refuses_a_write_and_a_compaction() {
     let disk = ModelFs::new(1);
     let node = Node::open_on(disk.clone(), "/map".into(), OpenOptions::new()).await.unwrap();
     node.put_many(rows(5)).await.unwrap();

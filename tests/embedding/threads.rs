@@ -34,7 +34,7 @@ fn wait_until_asleep() {
 }
 
 #[test]
-fn an_idle_map_sleeps_and_its_timers_start_again() {
+fn an_idle_map_stops_ticking_and_its_timers_resume_when_needed() {
     isolated(|dir| {
         let map = Map::open(dir).unwrap();
         map.put("key", "value").unwrap();

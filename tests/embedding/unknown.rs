@@ -47,12 +47,12 @@ async fn check(resume: impl FnOnce(&mut Running, &Path)) {
 }
 
 #[tokio::test]
-async fn an_attempt_that_was_refused_late_is_settled() {
+async fn an_unknown_write_that_a_stalled_server_refuses_late_is_resolved() {
     check(|server, _| server.signal("CONT")).await;
 }
 
 #[tokio::test]
-async fn an_attempt_that_was_lost_with_its_connection_is_settled() {
+async fn an_unknown_write_that_was_lost_with_its_connection_is_resolved() {
     check(|server, dir| {
         server.kill();
         *server = Running::start(&mut child::command(dir));

@@ -66,7 +66,7 @@ fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: C
 
 /// Of all values that were put, the last one is there.
 #[test]
-fn mem_put_2() {
+fn overwriting_a_key_keeps_only_its_last_value_on_the_heap() {
     if ran_in_own_process() {
         return;
     }
@@ -85,7 +85,7 @@ fn mem_put_2() {
 
 /// Of what an append replaced nothing is there; the course allows one old value for each client.
 #[test]
-fn mem_append_2() {
+fn appends_keep_no_replaced_values_on_the_heap() {
     if ran_in_own_process() {
         return;
     }
@@ -108,7 +108,7 @@ fn mem_append_2() {
 
 /// A client that has put something costs at most 200 bytes, whatever it put.
 #[test]
-fn mem_put_many_clients() {
+fn the_session_of_a_client_that_has_put_costs_at_most_200_bytes() {
     if ran_in_own_process() {
         return;
     }
@@ -266,7 +266,7 @@ fn read(world: &mut World, clients: u64) {
 
 /// What was read is not kept for those who may ask again.
 #[test]
-fn mem_get_2() {
+fn repeated_reads_of_a_large_value_retain_no_heap() {
     if ran_in_own_process() {
         return;
     }
@@ -282,7 +282,7 @@ fn mem_get_2() {
 
 /// A client that only reads leaves nothing at all.
 #[test]
-fn mem_get_many_clients() {
+fn many_clients_that_only_read_retain_no_heap() {
     if ran_in_own_process() {
         return;
     }

@@ -125,7 +125,7 @@ impl Mad {
 }
 
 #[test]
-fn a_hello_that_does_not_fit_is_refused_in_words() {
+fn an_incompatible_hello_is_refused_with_a_reason() {
     under_attack(&[2, 3], async |arena| {
         let sound = hello(arena);
         let cases = [
@@ -154,7 +154,7 @@ fn a_hello_that_does_not_fit_is_refused_in_words() {
 /// Node 2 refuses a handshake that cannot be read, and ends the connection of such a note. Notes that can be read and are
 /// absurd move nothing.
 #[test]
-fn garbage_in_handshakes_and_notes_ends_their_connection() {
+fn malformed_handshakes_and_notes_close_their_connection() {
     under_attack(&[2, 3], async |arena| {
         let sound = hello(arena).encode().unwrap();
         // Process 7, at an address of 2^63 bytes.
@@ -217,7 +217,7 @@ fn garbage_in_handshakes_and_notes_ends_their_connection() {
 
 /// A member may keep its connection for ever, and its streams: what they hold is bounded by their number.
 #[test]
-fn a_member_with_all_streams_silent_holds_nothing_up() {
+fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
     // All streams that a member may have, each with the first bytes of a frame and nothing more.
     let fall_silent = async |mut mad: Mad| {
         let (mut two_way, mut one_way) = (Vec::new(), Vec::new());
@@ -299,7 +299,7 @@ fn absurd() -> Vec<Message> {
 /// What a term may be is bounded, and so is how far one message may move it: a cluster that was led to the
 /// last term could never elect anybody again.
 #[test]
-fn absurd_numbers_move_nobody() {
+fn extreme_terms_and_indexes_from_a_peer_do_not_disrupt_the_cluster() {
     under_attack(&[2, 3], async |arena| {
         let messages = absurd();
         for to in [2, 3] {
@@ -337,7 +337,7 @@ fn message_of(head: &[u8]) -> Vec<u8> {
 }
 
 #[test]
-fn messages_that_lie_about_lengths_end_their_connection() {
+fn messages_with_false_length_fields_close_their_connection() {
     // Term 1, append, prev 1@1, commit 1, and then the number of entries.
     let append = |entries: &[u8]| [&[1, 4, 1, 1, 1][..], entries].concat();
     let million = 1_000_000_u32.to_le_bytes();
@@ -368,7 +368,7 @@ fn messages_that_lie_about_lengths_end_their_connection() {
 
 /// Snapshots of absurd lengths, and offers that break off: none is taken, and none leaves anything behind.
 #[test]
-fn absurd_snapshots_are_not_taken() {
+fn snapshots_with_invalid_metadata_are_not_installed() {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     // Length by the stream and by the announcement, what is sent of it, and the words of the refusal.
     let cases = [

@@ -121,7 +121,7 @@ fn a_flood_of_handshakes_is_turned_away() {
 
 /// Clients begin a hello, and never end it.
 #[test]
-fn silent_streams_hold_nothing_up() {
+fn idle_client_streams_block_no_other_client() {
     /// Fewer than the bound of handshakes: all of them get in.
     const CLIENTS: u64 = 20;
     let fall_silent = async |connection: &Connection| {
@@ -143,7 +143,7 @@ fn silent_streams_hold_nothing_up() {
 /// Clients who were let in begin large requests that never end. What they may make the node keep is bounded
 /// for all of them together, and they are given up one after the other.
 #[test]
-fn requests_that_never_end_hold_nothing_up() {
+fn unfinished_requests_block_no_other_client() {
     const CLIENTS: u64 = 12;
     under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
@@ -184,7 +184,7 @@ fn absurd_requests() -> Vec<Ask> {
 }
 
 #[test]
-fn absurd_requests_are_answered() {
+fn requests_with_extreme_values_get_a_response() {
     const FIRST: u64 = u64::MAX - 100;
     let ask = async |connection: &Connection| {
         let (mut send, recv) = greet(connection).await?;
@@ -255,7 +255,7 @@ fn malformed_requests() -> Vec<(&'static str, Vec<u8>)> {
 /// A malformed frame costs the connection and is counted; a frame that is sound but no request is answered in
 /// words.
 #[test]
-fn malformed_requests_are_told_so_and_hurt_nobody_else() {
+fn malformed_requests_get_an_error_and_affect_no_other_client() {
     under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
         for (words, bytes) in malformed_requests() {

@@ -80,8 +80,8 @@ impl Lab {
 }
 
 #[test]
-fn basic_agree_2b() {
-    each_seed("basic_agree_2b", |seed| {
+fn basic_agree_2b_three_members_commit_each_command() {
+    each_seed("basic_agree_2b_three_members_commit_each_command", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         for place in 1..=3 {
             assert_eq!(lab.agreed_len(), place - 1, "agreed on before anybody asked");
@@ -93,10 +93,10 @@ fn basic_agree_2b() {
 }
 
 #[test]
-fn rpc_bytes_2b() {
+fn rpc_bytes_2b_each_command_is_sent_to_each_follower_once() {
     const SIZE: usize = 5_000;
     const COUNT: u64 = 10;
-    each_seed("rpc_bytes_2b", |seed| {
+    each_seed("rpc_bytes_2b_each_command_is_sent_to_each_follower_once", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree(3);
         let (before, begun) = (lab.traffic(), lab.world.now);
@@ -122,8 +122,8 @@ fn rpc_bytes_2b() {
 }
 
 #[test]
-fn follower_failure_2b() {
-    each_seed("follower_failure_2b", |seed| {
+fn follower_failure_2b_commits_continue_without_one_follower_and_stop_without_both() {
+    each_seed("follower_failure_2b_commits_continue_without_one_follower_and_stop_without_both", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree(3);
         let leader = lab.one_leader();
@@ -141,8 +141,8 @@ fn follower_failure_2b() {
 }
 
 #[test]
-fn leader_failure_2b() {
-    each_seed("leader_failure_2b", |seed| {
+fn leader_failure_2b_commits_continue_without_one_leader_and_stop_without_two() {
+    each_seed("leader_failure_2b_commits_continue_without_one_leader_and_stop_without_two", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree(3);
         let first = lab.one_leader();
@@ -169,8 +169,8 @@ fn leader_failure_2b() {
 }
 
 #[test]
-fn fail_agree_2b() {
-    each_seed("fail_agree_2b", |seed| {
+fn fail_agree_2b_a_reconnected_follower_catches_up() {
+    each_seed("fail_agree_2b_a_reconnected_follower_catches_up", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree(3);
         let leader = lab.one_leader();
@@ -191,8 +191,8 @@ fn fail_agree_2b() {
 }
 
 #[test]
-fn fail_no_agree_2b() {
-    each_seed("fail_no_agree_2b", |seed| {
+fn fail_no_agree_2b_nothing_commits_without_a_majority() {
+    each_seed("fail_no_agree_2b_nothing_commits_without_a_majority", |seed| {
         let mut lab = Plan::new(seed, 5).start();
         lab.agree(5);
         let leader = lab.one_leader();
@@ -212,9 +212,9 @@ fn fail_no_agree_2b() {
 }
 
 #[test]
-fn concurrent_starts_2b() {
+fn concurrent_starts_2b_concurrent_commands_all_commit_in_one_term() {
     const COUNT: usize = 5;
-    each_seed("concurrent_starts_2b", |seed| {
+    each_seed("concurrent_starts_2b_concurrent_commands_all_commit_in_one_term", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.open_session();
         for _ in 0..5 {
@@ -237,8 +237,8 @@ fn concurrent_starts_2b() {
 }
 
 #[test]
-fn rejoin_2b() {
-    each_seed("rejoin_2b", |seed| {
+fn rejoin_2b_a_rejoining_leader_discards_its_uncommitted_entries() {
+    each_seed("rejoin_2b_a_rejoining_leader_discards_its_uncommitted_entries", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree(3);
         let first = lab.one_leader();
@@ -266,11 +266,11 @@ fn rejoin_2b() {
 }
 
 #[test]
-fn backup_2b() {
+fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
     const COUNT: usize = 50;
     /// Of appends, by four members who share few terms with the leader, and miss fifty entries and more.
     const REFUSALS_MAX: u64 = 20;
-    each_seed("backup_2b", |seed| {
+    each_seed("backup_2b_long_conflicting_logs_are_repaired_with_few_rejections", |seed| {
         let mut lab = Plan::new(seed, 5).start();
         lab.agree(5);
         // The leader and one more collect what cannot be agreed on.
@@ -316,9 +316,9 @@ fn backup_2b() {
 }
 
 #[test]
-fn count_2b() {
+fn count_2b_elections_commits_and_idling_need_few_messages() {
     const COMMANDS: usize = 10;
-    each_seed("count_2b", |seed| {
+    each_seed("count_2b_elections_commits_and_idling_need_few_messages", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         let elected = lab.within(ELECTION * 5, |lab| lab.all().any(|at| lab.leads(at)));
         assert!(elected);

@@ -122,36 +122,47 @@ fn snapshots(plan: Plan, harm: Harm) {
 }
 
 #[test]
-fn snapshot_basic_2d() {
+fn snapshot_basic_2d_snapshots_keep_the_log_within_its_bound() {
     // A follower whose log is full, since its own snapshot takes longer, leaves entries out, and the leader
     // has cut them meanwhile: without a tail on the heap that is a snapshot to send, though nothing went
     // wrong.
-    each_seed("snapshot_basic_2d", |seed| snapshots(plan(seed).tail(), Harm::None));
+    each_seed("snapshot_basic_2d_snapshots_keep_the_log_within_its_bound", |seed| {
+        snapshots(plan(seed).tail(), Harm::None)
+    });
 }
 
 #[test]
-fn snapshot_install_2d() {
-    each_seed("snapshot_install_2d", |seed| snapshots(plan(seed), Harm::Disconnect));
+fn snapshot_install_2d_a_disconnected_member_catches_up_by_snapshot() {
+    each_seed("snapshot_install_2d_a_disconnected_member_catches_up_by_snapshot", |seed| {
+        snapshots(plan(seed), Harm::Disconnect)
+    });
 }
 
 #[test]
-fn snapshot_install_unreliable_2d() {
-    each_seed("snapshot_install_unreliable_2d", |seed| snapshots(plan(seed).unreliable(), Harm::Disconnect));
+fn snapshot_install_unreliable_2d_a_disconnected_member_catches_up_despite_message_loss() {
+    each_seed(
+        "snapshot_install_unreliable_2d_a_disconnected_member_catches_up_despite_message_loss",
+        |seed| snapshots(plan(seed).unreliable(), Harm::Disconnect),
+    );
 }
 
 #[test]
-fn snapshot_install_crash_2d() {
-    each_seed("snapshot_install_crash_2d", |seed| snapshots(plan(seed), Harm::Crash));
+fn snapshot_install_crash_2d_a_crashed_member_catches_up_by_snapshot() {
+    each_seed("snapshot_install_crash_2d_a_crashed_member_catches_up_by_snapshot", |seed| {
+        snapshots(plan(seed), Harm::Crash)
+    });
 }
 
 #[test]
-fn snapshot_install_un_crash_2d() {
-    each_seed("snapshot_install_un_crash_2d", |seed| snapshots(plan(seed).unreliable(), Harm::Crash));
+fn snapshot_install_un_crash_2d_a_crashed_member_catches_up_despite_message_loss() {
+    each_seed("snapshot_install_un_crash_2d_a_crashed_member_catches_up_despite_message_loss", |seed| {
+        snapshots(plan(seed).unreliable(), Harm::Crash)
+    });
 }
 
 #[test]
-fn snapshot_all_crash_2d() {
-    each_seed("snapshot_all_crash_2d", |seed| {
+fn snapshot_all_crash_2d_all_members_restart_from_their_snapshots() {
+    each_seed("snapshot_all_crash_2d_all_members_restart_from_their_snapshots", |seed| {
         // Half of the seeds on the bad network: both have been the course's.
         let plan = if seed % 2 == 0 { plan(seed) } else { plan(seed).unreliable() };
         let mut lab = plan.start();
@@ -176,8 +187,8 @@ fn snapshot_all_crash_2d() {
 
 /// Whoever restarts from a snapshot still has it when it writes the next thing.
 #[test]
-fn snapshot_init_2d() {
-    each_seed("snapshot_init_2d", |seed| {
+fn snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts() {
+    each_seed("snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts", |seed| {
         let mut lab = plan(seed).start();
         lab.agree_at_last(3);
         lab.agree_often(11, 3);
@@ -195,9 +206,9 @@ fn snapshot_init_2d() {
 /// Ours: commands come faster than a snapshot can be written. The log stops at its limit, not before, and
 /// goes on later.
 #[test]
-fn snapshot_rush_2d() {
+fn snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit() {
     const RUSH: usize = 100;
-    each_seed("snapshot_rush_2d", |seed| {
+    each_seed("snapshot_rush_2d_writes_that_outpace_snapshots_wait_at_the_log_limit", |seed| {
         let mut lab = plan(seed).start();
         lab.agree_at_last(3);
         let leader = lab.one_leader();

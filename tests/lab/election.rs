@@ -4,8 +4,8 @@ use crate::cluster::{ELECTION, Plan, millis};
 use crate::seeds::each_seed;
 
 #[test]
-fn initial_election_2a() {
-    each_seed("initial_election_2a", |seed| {
+fn initial_election_2a_one_leader_is_elected_and_keeps_its_term() {
+    each_seed("initial_election_2a_one_leader_is_elected_and_keeps_its_term", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         let leader = lab.one_leader();
         lab.run(millis(50));
@@ -19,8 +19,8 @@ fn initial_election_2a() {
 }
 
 #[test]
-fn re_election_2a() {
-    each_seed("re_election_2a", |seed| {
+fn re_election_2a_a_disconnected_leader_is_replaced_if_a_majority_remains() {
+    each_seed("re_election_2a_a_disconnected_leader_is_replaced_if_a_majority_remains", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         let first = lab.one_leader();
         lab.disconnect(first);
@@ -48,8 +48,8 @@ fn re_election_2a() {
 }
 
 #[test]
-fn many_elections_2a() {
-    each_seed("many_elections_2a", |seed| {
+fn many_elections_2a_seven_members_keep_electing_a_leader_under_random_disconnects() {
+    each_seed("many_elections_2a_seven_members_keep_electing_a_leader_under_random_disconnects", |seed| {
         let mut lab = Plan::new(seed, 7).start();
         lab.one_leader();
         for _ in 0..9 {

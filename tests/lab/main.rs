@@ -1,4 +1,4 @@
-//! The tests of the well-known distributed systems course, by their names there: elections, logs, persistence
+//! The tests of the well-known distributed systems course, each under its name there and its claim: elections, logs, persistence
 //! and compaction (2A to 2D), the key-value service without and with snapshots (3A, 3B), and the layer
 //! between the two (4A, 4C). The numbers are the course's; the code is ours, and so is what runs: real
 //! replicas, logs on model disks, clerks, in the world of `tests/sim`. A crash here is a kill or a power cut,

@@ -110,8 +110,8 @@ impl Lab {
 }
 
 #[test]
-fn persist1_2c() {
-    each_seed("persist1_2c", |seed| {
+fn persist1_2c_committed_entries_survive_crashes_and_restarts() {
+    each_seed("persist1_2c_committed_entries_survive_crashes_and_restarts", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree_at_last(3);
         lab.crash_all();
@@ -142,8 +142,8 @@ fn persist1_2c() {
 }
 
 #[test]
-fn persist2_2c() {
-    each_seed("persist2_2c", |seed| {
+fn persist2_2c_committed_entries_survive_crashes_during_partitions() {
+    each_seed("persist2_2c_committed_entries_survive_crashes_during_partitions", |seed| {
         let mut lab = Plan::new(seed, 5).start();
         for _ in 0..5 {
             lab.agree_at_last(5);
@@ -166,8 +166,8 @@ fn persist2_2c() {
 }
 
 #[test]
-fn persist3_2c() {
-    each_seed("persist3_2c", |seed| {
+fn persist3_2c_a_restarted_follower_passes_its_entries_to_a_lagging_member() {
+    each_seed("persist3_2c_a_restarted_follower_passes_its_entries_to_a_lagging_member", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.agree_at_last(3);
         let leader = lab.one_leader();
@@ -192,9 +192,9 @@ fn persist3_2c() {
 /// In ours a leader does not reach everybody: if it did, each command would be with a majority before its
 /// leader can die, and there would be nothing to see.
 #[test]
-fn figure_8_2c() {
+fn figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas() {
     let all = AllChurned::default();
-    each_seed("figure_8_2c", |seed| {
+    each_seed("figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas", |seed| {
         let mut lab = Plan::new(seed, 5).start();
         lab.agree_at_last(1);
         for _ in 0..ITERATIONS {
@@ -221,9 +221,9 @@ fn figure_8_2c() {
 /// Four of each round's commands are given to all members and not waited for: what the network took of them
 /// is asked for again at the end, under the same numbers.
 #[test]
-fn unreliable_agree_2c() {
+fn unreliable_agree_2c_every_command_commits_despite_message_loss() {
     const ROUNDS: usize = 49;
-    each_seed("unreliable_agree_2c", |seed| {
+    each_seed("unreliable_agree_2c_every_command_commits_despite_message_loss", |seed| {
         let mut lab = Plan::new(seed, 5).unreliable().start();
         let mut sequences = Vec::new();
         for _ in 0..ROUNDS {
@@ -248,9 +248,9 @@ fn unreliable_agree_2c() {
 /// As Figure 8 with links that are cut, messages that are lost, and, later on, replies that come seconds
 /// late.
 #[test]
-fn figure_8_unreliable_2c() {
+fn figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages() {
     let all = AllChurned::default();
-    each_seed("figure_8_unreliable_2c", |seed| {
+    each_seed("figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages", |seed| {
         let mut lab = Plan::new(seed, 5).unreliable().start();
         lab.agree_at_last(1);
         for iteration in 0..ITERATIONS {
@@ -348,11 +348,16 @@ fn churn(seed: u64, plan: Plan) {
 }
 
 #[test]
-fn reliable_churn_2c() {
-    each_seed("reliable_churn_2c", |seed| churn(seed, Plan::new(seed, 5)));
+fn reliable_churn_2c_committed_commands_survive_random_crashes_and_disconnects() {
+    each_seed("reliable_churn_2c_committed_commands_survive_random_crashes_and_disconnects", |seed| {
+        churn(seed, Plan::new(seed, 5))
+    });
 }
 
 #[test]
-fn unreliable_churn_2c() {
-    each_seed("unreliable_churn_2c", |seed| churn(seed, Plan::new(seed, 5).unreliable()));
+fn unreliable_churn_2c_committed_commands_survive_crashes_disconnects_and_message_loss() {
+    each_seed(
+        "unreliable_churn_2c_committed_commands_survive_crashes_disconnects_and_message_loss",
+        |seed| churn(seed, Plan::new(seed, 5).unreliable()),
+    );
 }

@@ -131,8 +131,8 @@ impl Lab {
 }
 
 #[test]
-fn basic_4a() {
-    each_seed("basic_4a", |seed| {
+fn basic_4a_each_increment_is_applied_on_every_member() {
+    each_seed("basic_4a_each_increment_is_applied_on_every_member", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         for count in 1..=10 {
             assert_eq!(lab.increment(), count);
@@ -143,9 +143,9 @@ fn basic_4a() {
 }
 
 #[test]
-fn concurrent_4a() {
+fn concurrent_4a_concurrent_increments_are_all_applied_once() {
     const COUNT: usize = 50;
-    each_seed("concurrent_4a", |seed| {
+    each_seed("concurrent_4a_concurrent_increments_are_all_applied_once", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.open_session();
         let leader = lab.one_leader();
@@ -160,8 +160,8 @@ fn concurrent_4a() {
 }
 
 #[test]
-fn leader_failure_4a() {
-    each_seed("leader_failure_4a", |seed| {
+fn leader_failure_4a_increments_continue_after_the_leader_is_disconnected() {
+    each_seed("leader_failure_4a_increments_continue_after_the_leader_is_disconnected", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         assert_eq!(lab.increment(), 1);
         lab.show(1, 3);
@@ -178,9 +178,9 @@ fn leader_failure_4a() {
 /// What a leader without a majority is asked is not done, and everybody hears so when it is no leader any
 /// more.
 #[test]
-fn leader_partition_4a() {
+fn leader_partition_4a_a_leader_without_a_majority_applies_no_command() {
     const COUNT: usize = 100;
-    each_seed("leader_partition_4a", |seed| {
+    each_seed("leader_partition_4a_a_leader_without_a_majority_applies_no_command", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         assert_eq!(lab.increment(), 1);
         lab.show(1, 3);
@@ -212,9 +212,9 @@ fn leader_partition_4a() {
 
 /// The same through a clerk: as long as only that leader can be reached no call ends, and then all do.
 #[test]
-fn leader_partition_clerk_4a() {
+fn leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heals() {
     const COUNT: usize = 100;
-    each_seed("leader_partition_clerk_4a", |seed| {
+    each_seed("leader_partition_clerk_4a_client_calls_complete_only_after_the_partition_heals", |seed| {
         let mut lab = Plan::new(seed, 3).clerks(1).start();
         let append = |at: usize| What::Append { token: format!("{at};") };
         lab.clerk_does(0, "log", append(0));
@@ -247,15 +247,15 @@ fn counted_and_restarted(seed: u64, count: u64) -> Lab {
 }
 
 #[test]
-fn restart_replay_4a() {
-    each_seed("restart_replay_4a", |seed| {
+fn restart_replay_4a_a_restart_replays_the_log_to_the_same_state() {
+    each_seed("restart_replay_4a_a_restart_replays_the_log_to_the_same_state", |seed| {
         counted_and_restarted(seed, 100).finish();
     });
 }
 
 #[test]
-fn shutdown_4a() {
-    each_seed("shutdown_4a", |seed| {
+fn shutdown_4a_a_shutdown_under_load_ends_every_waiting_request() {
+    each_seed("shutdown_4a_a_shutdown_under_load_ends_every_waiting_request", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         lab.open_session();
         let leader = lab.one_leader();
@@ -267,28 +267,31 @@ fn shutdown_4a() {
 /// Those who waited before a restart are not taken for those who wait after it, though entries stand at the
 /// same places.
 #[test]
-fn restart_submit_4a() {
+fn restart_submit_4a_requests_from_before_a_restart_are_not_confused_with_later_requests() {
     const COUNT: u64 = 100;
-    each_seed("restart_submit_4a", |seed| {
-        let mut lab = counted_and_restarted(seed, COUNT);
+    each_seed(
+        "restart_submit_4a_requests_from_before_a_restart_are_not_confused_with_later_requests",
+        |seed| {
+            let mut lab = counted_and_restarted(seed, COUNT);
 
-        let leader = lab.one_leader();
-        let waiting = lab.stop_all_under_load(leader);
-        let told: Vec<Told> = waiting.iter().map(|ticket| lab.told(*ticket)).collect();
-        lab.restart_all();
-        assert_eq!(lab.increment(), COUNT + 2);
-        lab.show(COUNT + 2, 3);
-        let later: Vec<Told> = waiting.iter().map(|ticket| lab.told(*ticket)).collect();
-        assert_eq!(told, later, "told once");
-        lab.finish();
-    });
+            let leader = lab.one_leader();
+            let waiting = lab.stop_all_under_load(leader);
+            let told: Vec<Told> = waiting.iter().map(|ticket| lab.told(*ticket)).collect();
+            lab.restart_all();
+            assert_eq!(lab.increment(), COUNT + 2);
+            lab.show(COUNT + 2, 3);
+            let later: Vec<Told> = waiting.iter().map(|ticket| lab.told(*ticket)).collect();
+            assert_eq!(told, later, "told once");
+            lab.finish();
+        },
+    );
 }
 
 #[test]
-fn snapshot_4c() {
+fn snapshot_4c_a_counter_survives_log_compaction_and_a_restart() {
     const COUNT: u64 = 100;
     const BOUND: u64 = 1_000;
-    each_seed("snapshot_4c", |seed| {
+    each_seed("snapshot_4c_a_counter_survives_log_compaction_and_a_restart", |seed| {
         let mut lab = Plan::new(seed, 3).max_raft_state(BOUND).start();
         lab.increment_to(COUNT);
         lab.show(COUNT, 3);

@@ -45,20 +45,22 @@ fn speed(plan: Plan) {
 }
 
 #[test]
-fn speed_3a() {
-    each_seed("speed_3a", |seed| speed(Plan::new(seed, 3)));
+fn speed_3a_writes_commit_faster_than_the_heartbeat_interval() {
+    each_seed("speed_3a_writes_commit_faster_than_the_heartbeat_interval", |seed| speed(Plan::new(seed, 3)));
 }
 
 #[test]
-fn speed_3b() {
-    each_seed("speed_3b", |seed| speed(Plan::new(seed, 3).max_raft_state(BOUND)));
+fn speed_3b_writes_commit_faster_than_the_heartbeat_interval_with_snapshots() {
+    each_seed("speed_3b_writes_commit_faster_than_the_heartbeat_interval_with_snapshots", |seed| {
+        speed(Plan::new(seed, 3).max_raft_state(BOUND))
+    });
 }
 
 #[test]
-fn unreliable_one_key_3a() {
+fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
     const CLERKS: usize = 5;
     const APPENDS: usize = 10;
-    each_seed("unreliable_one_key_3a", |seed| {
+    each_seed("unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss", |seed| {
         let mut lab = Plan::new(seed, 3).unreliable().clerks(CLERKS).start();
         let mut calls: Vec<Vec<usize>> = vec![Vec::new(); CLERKS];
         // All at once, each clerk one after the other.
@@ -90,8 +92,8 @@ fn unreliable_one_key_3a() {
 
 /// A majority goes on; a minority does nothing at all, and what it was asked is done when all are one again.
 #[test]
-fn one_partition_3a() {
-    each_seed("one_partition_3a", |seed| {
+fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing() {
+    each_seed("one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing", |seed| {
         // Half of the seeds on the bad network: both have been the course's.
         let plan = Plan::new(seed, 5).clerks(4);
         let plan = if seed % 2 == 0 { plan } else { plan.unreliable() };
@@ -130,8 +132,8 @@ fn one_partition_3a() {
 
 /// Whoever missed what was cut is refilled, and serves.
 #[test]
-fn snapshot_rpc_3b() {
-    each_seed("snapshot_rpc_3b", |seed| {
+fn snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves() {
+    each_seed("snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves", |seed| {
         let mut lab = Plan::new(seed, 3).max_raft_state(BOUND).clerks(1).start();
         lab.clerk_puts(0, "a", "A");
         lab.clerk_finds(0, "a", "A");
@@ -163,8 +165,8 @@ fn snapshot_rpc_3b() {
 
 /// A snapshot holds what is there, not what was.
 #[test]
-fn snapshot_size_3b() {
-    each_seed("snapshot_size_3b", |seed| {
+fn snapshot_size_3b_a_snapshot_holds_no_overwritten_values() {
+    each_seed("snapshot_size_3b_a_snapshot_holds_no_overwritten_values", |seed| {
         let mut lab = Plan::new(seed, 3).max_raft_state(BOUND).clerks(1).start();
         for _ in 0..200 {
             for value in ["0", "1"] {

@@ -7,64 +7,74 @@ use crate::workload::{CALM, Workload};
 const BOUND: Option<u64> = Some(1_000);
 
 #[test]
-fn basic_3a() {
-    each_seed("basic_3a", |seed| Workload { clients: 1, ..CALM }.run(seed));
+fn basic_3a_one_client_reads_its_own_writes() {
+    each_seed("basic_3a_one_client_reads_its_own_writes", |seed| Workload { clients: 1, ..CALM }.run(seed));
 }
 
 #[test]
-fn concurrent_3a() {
-    each_seed("concurrent_3a", |seed| CALM.run(seed));
+fn concurrent_3a_many_clients_stay_linearizable() {
+    each_seed("concurrent_3a_many_clients_stay_linearizable", |seed| CALM.run(seed));
 }
 
 #[test]
-fn unreliable_3a() {
-    each_seed("unreliable_3a", |seed| Workload { unreliable: true, ..CALM }.run(seed));
+fn unreliable_3a_clients_stay_linearizable_despite_message_loss() {
+    each_seed("unreliable_3a_clients_stay_linearizable_despite_message_loss", |seed| {
+        Workload { unreliable: true, ..CALM }.run(seed)
+    });
 }
 
 #[test]
-fn many_partitions_one_client_3a() {
+fn many_partitions_one_client_3a_stays_linearizable() {
     let workload = Workload { clients: 1, partitions: true, ..CALM };
-    each_seed("many_partitions_one_client_3a", |seed| workload.run(seed));
+    each_seed("many_partitions_one_client_3a_stays_linearizable", |seed| workload.run(seed));
 }
 
 #[test]
-fn many_partitions_many_clients_3a() {
+fn many_partitions_many_clients_3a_stay_linearizable() {
     let workload = Workload { partitions: true, ..CALM };
-    each_seed("many_partitions_many_clients_3a", |seed| workload.run(seed));
+    each_seed("many_partitions_many_clients_3a_stay_linearizable", |seed| workload.run(seed));
 }
 
 #[test]
-fn persist_one_client_3a() {
+fn persist_one_client_3a_stays_linearizable_across_restarts() {
     let workload = Workload { clients: 1, crash: true, ..CALM };
-    each_seed("persist_one_client_3a", |seed| workload.run(seed));
+    each_seed("persist_one_client_3a_stays_linearizable_across_restarts", |seed| workload.run(seed));
 }
 
 #[test]
-fn persist_concurrent_3a() {
+fn persist_concurrent_3a_clients_stay_linearizable_across_restarts() {
     let workload = Workload { crash: true, ..CALM };
-    each_seed("persist_concurrent_3a", |seed| workload.run(seed));
+    each_seed("persist_concurrent_3a_clients_stay_linearizable_across_restarts", |seed| workload.run(seed));
 }
 
 #[test]
-fn persist_concurrent_unreliable_3a() {
+fn persist_concurrent_unreliable_3a_clients_stay_linearizable_across_restarts_and_message_loss() {
     let workload = Workload { unreliable: true, crash: true, ..CALM };
-    each_seed("persist_concurrent_unreliable_3a", |seed| workload.run(seed));
+    each_seed(
+        "persist_concurrent_unreliable_3a_clients_stay_linearizable_across_restarts_and_message_loss",
+        |seed| workload.run(seed),
+    );
 }
 
 #[test]
-fn persist_partition_3a() {
+fn persist_partition_3a_clients_stay_linearizable_across_restarts_and_partitions() {
     let workload = Workload { crash: true, partitions: true, ..CALM };
-    each_seed("persist_partition_3a", |seed| workload.run(seed));
+    each_seed("persist_partition_3a_clients_stay_linearizable_across_restarts_and_partitions", |seed| {
+        workload.run(seed)
+    });
 }
 
 #[test]
-fn persist_partition_unreliable_3a() {
+fn persist_partition_unreliable_3a_clients_stay_linearizable_across_restarts_partitions_and_loss() {
     let workload = Workload { unreliable: true, crash: true, partitions: true, ..CALM };
-    each_seed("persist_partition_unreliable_3a", |seed| workload.run(seed));
+    each_seed(
+        "persist_partition_unreliable_3a_clients_stay_linearizable_across_restarts_partitions_and_loss",
+        |seed| workload.run(seed),
+    );
 }
 
 #[test]
-fn persist_partition_unreliable_linearizable_3a() {
+fn persist_partition_unreliable_linearizable_3a_holds_for_random_keys_on_seven_servers() {
     let workload = Workload {
         clients: 15,
         servers: 7,
@@ -74,42 +84,56 @@ fn persist_partition_unreliable_linearizable_3a() {
         random_keys: true,
         ..CALM
     };
-    each_seed("persist_partition_unreliable_linearizable_3a", |seed| workload.run(seed));
+    each_seed(
+        "persist_partition_unreliable_linearizable_3a_holds_for_random_keys_on_seven_servers",
+        |seed| workload.run(seed),
+    );
 }
 
 #[test]
-fn snapshot_recover_3b() {
+fn snapshot_recover_3b_one_client_loses_no_write_across_snapshots_and_restarts() {
     let workload = Workload { clients: 1, crash: true, max_raft_state: BOUND, ..CALM };
-    each_seed("snapshot_recover_3b", |seed| workload.run(seed));
+    each_seed("snapshot_recover_3b_one_client_loses_no_write_across_snapshots_and_restarts", |seed| {
+        workload.run(seed)
+    });
 }
 
 #[test]
-fn snapshot_recover_many_clients_3b() {
+fn snapshot_recover_many_clients_3b_lose_no_write_across_snapshots_and_restarts() {
     let workload = Workload { clients: 20, crash: true, max_raft_state: BOUND, ..CALM };
-    each_seed("snapshot_recover_many_clients_3b", |seed| workload.run(seed));
+    each_seed("snapshot_recover_many_clients_3b_lose_no_write_across_snapshots_and_restarts", |seed| {
+        workload.run(seed)
+    });
 }
 
 #[test]
-fn snapshot_unreliable_3b() {
+fn snapshot_unreliable_3b_clients_stay_linearizable_with_snapshots_and_message_loss() {
     let workload = Workload { unreliable: true, max_raft_state: BOUND, ..CALM };
-    each_seed("snapshot_unreliable_3b", |seed| workload.run(seed));
+    each_seed("snapshot_unreliable_3b_clients_stay_linearizable_with_snapshots_and_message_loss", |seed| {
+        workload.run(seed)
+    });
 }
 
 #[test]
-fn snapshot_unreliable_recover_3b() {
+fn snapshot_unreliable_recover_3b_clients_lose_no_write_across_snapshots_restarts_and_loss() {
     let workload = Workload { unreliable: true, crash: true, max_raft_state: BOUND, ..CALM };
-    each_seed("snapshot_unreliable_recover_3b", |seed| workload.run(seed));
+    each_seed(
+        "snapshot_unreliable_recover_3b_clients_lose_no_write_across_snapshots_restarts_and_loss",
+        |seed| workload.run(seed),
+    );
 }
 
 #[test]
-fn snapshot_unreliable_recover_concurrent_partition_3b() {
+fn snapshot_unreliable_recover_concurrent_partition_3b_clients_lose_no_write() {
     let workload =
         Workload { unreliable: true, crash: true, partitions: true, max_raft_state: BOUND, ..CALM };
-    each_seed("snapshot_unreliable_recover_concurrent_partition_3b", |seed| workload.run(seed));
+    each_seed("snapshot_unreliable_recover_concurrent_partition_3b_clients_lose_no_write", |seed| {
+        workload.run(seed)
+    });
 }
 
 #[test]
-fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b() {
+fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b_holds_on_seven_servers() {
     let workload = Workload {
         clients: 15,
         servers: 7,
@@ -119,6 +143,6 @@ fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b() {
         max_raft_state: BOUND,
         random_keys: true,
     };
-    let name = "snapshot_unreliable_recover_concurrent_partition_linearizable_3b";
+    let name = "snapshot_unreliable_recover_concurrent_partition_linearizable_3b_holds_on_seven_servers";
     each_seed(name, |seed| workload.run(seed));
 }

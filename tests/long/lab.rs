@@ -77,20 +77,22 @@ impl Length {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn persist_concurrent_3a() {
-    CALM.run("persist_concurrent_3a").await;
+async fn persist_concurrent_3a_clients_stay_linearizable_across_restarts() {
+    CALM.run("persist_concurrent_3a_clients_stay_linearizable_across_restarts").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshot_recover_many_clients_3b() {
+async fn snapshot_recover_many_clients_3b_lose_no_write_across_snapshots_and_restarts() {
     let workload = Workload { clients: 20, bounded: true, ..CALM };
-    workload.run("snapshot_recover_many_clients_3b").await;
+    workload.run("snapshot_recover_many_clients_3b_lose_no_write_across_snapshots_and_restarts").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b() {
+async fn snapshot_unreliable_recover_concurrent_partition_linearizable_3b_holds_on_seven_servers() {
     let workload = Workload { clients: 15, servers: 7, bad_network: true, bounded: true };
-    workload.run("snapshot_unreliable_recover_concurrent_partition_linearizable_3b").await;
+    workload
+        .run("snapshot_unreliable_recover_concurrent_partition_linearizable_3b_holds_on_seven_servers")
+        .await;
 }
 
 impl Workload {

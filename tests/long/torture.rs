@@ -7,7 +7,7 @@ use super::runs::{command, demo_is_clean, nodes_in, torture_passes};
 use support::{Running, eventually_blocking, pause_blocking};
 
 #[test]
-fn every_slip_takes_hold_and_loses_nothing() {
+fn torture_injects_every_operator_mistake_and_no_write_is_lost() {
     let json = torture_passes(3, "--clients 1 --faults slip --seed 2");
     let slips = json["slips"].as_object().unwrap();
     assert!(slips.len() == 10 && slips.values().all(|count| *count == 1), "{json}");
@@ -23,7 +23,7 @@ fn damaged_tables_are_repaired_under_kills_and_lose_nothing() {
 }
 
 #[test]
-fn a_stall_of_all_nodes_is_no_problem_to_the_demo() {
+fn the_demo_passes_despite_a_stall_of_all_nodes() {
     let temp = tempfile::tempdir().unwrap();
     let demo = Running::start(&mut command(&temp, "demo --seconds 10 --kill-every 9s"));
     demo.says(" leads; ");

@@ -114,7 +114,7 @@ fn one_backup_on_every_machine_becomes_one_cluster() {
 }
 
 #[test]
-fn siblings_that_have_each_run_alone_without_writes_become_one_cluster() {
+fn restored_siblings_that_each_ran_alone_without_writes_merge_into_one_cluster() {
     let mut world = production(5, Layout::Init);
     stop_clients(&mut world);
     restore_everywhere(&mut world);
@@ -129,7 +129,7 @@ fn siblings_that_have_each_run_alone_without_writes_become_one_cluster() {
 }
 
 #[test]
-fn of_two_siblings_with_writes_one_is_fenced() {
+fn one_of_two_restored_siblings_with_writes_is_fenced() {
     let mut world = production(6, Layout::Init);
     restore_everywhere(&mut world);
     send_operator_home(&mut world);
@@ -147,7 +147,7 @@ fn of_two_siblings_with_writes_one_is_fenced() {
 
 /// As when release 0.3.0, which does not know `LINEAGE`, has run in between.
 #[test]
-fn a_copy_that_was_written_to_after_it_gave_way_is_not_set_aside() {
+fn a_restored_copy_written_to_after_yielding_to_a_sibling_is_not_quarantined() {
     let mut world = production(14, Layout::Init);
     stop_clients(&mut world);
     restore_everywhere(&mut world);
@@ -170,7 +170,7 @@ fn a_copy_that_was_written_to_after_it_gave_way_is_not_set_aside() {
 }
 
 #[test]
-fn the_newer_backup_goes_on_or_is_fenced() {
+fn a_node_restored_from_a_newer_backup_wins_if_early_and_is_fenced_if_late() {
     for is_late in [false, true] {
         let mut world = production(7, Layout::Init);
         let older = world.backup_of(0).unwrap();
@@ -205,7 +205,7 @@ fn a_restored_node_waits_only_for_addresses_that_do_not_answer() {
 }
 
 #[test]
-fn a_trial_with_a_members_flags_fences_nobody_when_the_leader_stops() {
+fn a_trial_restore_with_a_members_flags_fences_no_member_when_the_leader_stops() {
     for (seed, layout) in [(9, Layout::Init), (10, Layout::Peers)] {
         let mut world = production(seed, layout);
         let (leader, backup) = (world.leader().unwrap(), world.backup_of(0).unwrap());
@@ -227,7 +227,7 @@ fn a_trial_with_a_members_flags_fences_nobody_when_the_leader_stops() {
 }
 
 #[test]
-fn a_member_is_replaced_beside_a_trial_with_the_leaders_flags() {
+fn a_member_is_replaced_while_a_trial_restore_runs_with_the_leaders_flags() {
     let mut world = production(11, Layout::Init);
     let (cluster, leader) = (until_one_cluster(&mut world, &ALL), world.leader().unwrap());
     let (backup, replaced) = (world.backup_of(0).unwrap(), (leader + 1) % 3);
@@ -242,7 +242,7 @@ fn a_member_is_replaced_beside_a_trial_with_the_leaders_flags() {
 }
 
 #[test]
-fn a_member_is_replaced_beside_another_cluster_that_dials_it() {
+fn a_member_is_replaced_while_a_foreign_cluster_dials_its_address() {
     let mut world = production(12, Layout::Init);
     let (cluster, leader) = (until_one_cluster(&mut world, &ALL), world.leader().unwrap());
     let replaced = (leader + 1) % 3;
@@ -262,7 +262,7 @@ fn a_member_is_replaced_beside_another_cluster_that_dials_it() {
 }
 
 #[test]
-fn a_trial_of_a_newer_backup_leaves_its_restored_sibling_alone() {
+fn a_trial_restore_of_a_newer_backup_does_not_disturb_its_restored_sibling() {
     let mut world = production(13, Layout::Init);
     let older = world.backup_of(0).unwrap();
     pass(&mut world, seconds(2));

@@ -92,7 +92,7 @@ fn a_dead_leader_is_replaced_within_two_election_timeouts() {
 /// Case P10. Two of three stand still; one of them goes on and has a majority with the third; then the other
 /// one, which may still take itself for the leader.
 #[test]
-fn majorities_that_stand_still_by_turns() {
+fn pausing_a_majority_of_nodes_in_turn_keeps_all_invariants() {
     for seed in SEEDS {
         let mut setup = three(seed);
         setup.safety = Duration::from_secs(40);
@@ -116,7 +116,7 @@ fn majorities_that_stand_still_by_turns() {
 
 /// Its loop waits for a sync, and its network still answers: once its inbox is full, everybody hears that it is busy.
 #[test]
-fn clients_leave_a_follower_that_hangs_with_its_disk() {
+fn clients_fail_over_from_a_follower_whose_disk_hangs() {
     for seed in SEEDS {
         let mut setup = Setup { safety: LONG, dozes: true, syncs: vec![millis(1) / 5; 3], ..three(seed) };
         (setup.inbox.clients, setup.load.clients, setup.load.filler) = (1, 12, 0);
@@ -144,7 +144,7 @@ fn clients_leave_a_follower_that_hangs_with_its_disk() {
 
 /// Case P16. Whoever is restarted comes back before the next one goes.
 #[test]
-fn one_after_the_other_is_restarted_and_no_call_fails() {
+fn a_rolling_restart_fails_no_call() {
     for seed in SEEDS {
         let mut world = open_ended(seed);
         run(&mut world, Duration::from_secs(2));
@@ -169,7 +169,7 @@ fn one_after_the_other_is_restarted_and_no_call_fails() {
 /// As above, and each time it is the leader, in order: it hands over first, so nobody waits for an election
 /// timeout.
 #[test]
-fn a_leader_that_is_asked_to_stop_costs_no_election_timeout() {
+fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
     for seed in SEEDS {
         let mut setup = Setup { safety: LONG, ..three(seed) };
         (setup.net.uneven, setup.net.broken) = (false, 0);
@@ -213,7 +213,7 @@ fn calls_with_a_follower(seed: u64, slowness: u32) -> u64 {
 
 /// Case D33. The other follower and the leader are a majority: nobody waits for the slow one.
 #[test]
-fn a_follower_with_a_slow_disk_slows_nobody() {
+fn a_follower_with_a_slow_disk_does_not_slow_commits() {
     for seed in SEEDS {
         let (quick, slow) = (calls_with_a_follower(seed, 1), calls_with_a_follower(seed, 1_000));
         assert!(quick >= 300 && slow >= quick * 9 / 10, "seed {seed}: {slow} calls, {quick} without it");
@@ -222,7 +222,7 @@ fn a_follower_with_a_slow_disk_slows_nobody() {
 
 /// Case N4. Messages take long, overtake each other, and every second are slower or faster on the whole.
 #[test]
-fn delays_below_the_election_timeout_depose_nobody() {
+fn delays_below_the_election_timeout_do_not_depose_the_leader() {
     for seed in SEEDS {
         let mut setup = three(seed);
         (setup.net.delay, setup.net.jitter) = (millis(20), millis(60));
@@ -244,7 +244,7 @@ fn delays_below_the_election_timeout_depose_nobody() {
 /// Case N9. Another cut before the one before it has healed, or right after; the world holds terms to a bound
 /// for each, and at its end everybody must be served.
 #[test]
-fn a_partition_that_comes_and_goes() {
+fn a_flapping_partition_causes_a_bounded_number_of_terms_and_heals() {
     let flapping = |seed| {
         let mut setup = three(seed);
         setup.faults = Faults { every: Some(millis(400)), partition: true, ..Faults::none() };
@@ -252,14 +252,14 @@ fn a_partition_that_comes_and_goes() {
         setup.safety = Duration::from_secs(20);
         setup
     };
-    let tally = seeds("a_partition_that_comes_and_goes", 6, flapping);
+    let tally = seeds("a_flapping_partition_causes_a_bounded_number_of_terms_and_heals", 6, flapping);
     tally.print();
     assert!(tally.marks["the network was cut"] >= 50 * tally.worlds, "{:?}", tally.marks);
 }
 
 /// Case N9, of one follower: with a pre-vote its returns cost nobody a term, however long it was away.
 #[test]
-fn a_follower_that_comes_and_goes_disturbs_nobody() {
+fn a_flapping_follower_does_not_depose_the_leader() {
     for seed in SEEDS {
         let mut world = open_ended(seed);
         run(&mut world, Duration::from_secs(3));
@@ -298,7 +298,7 @@ fn isolate_a_follower(world: &mut World) -> (usize, usize) {
 /// Case N7. Leader and follower do not see each other, the third sees both: nobody is elected, and calls go
 /// on.
 #[test]
-fn a_follower_that_sees_the_leader_through_another_one_disturbs_nobody() {
+fn a_follower_cut_off_only_from_the_leader_does_not_depose_the_leader() {
     for seed in SEEDS {
         let mut world = open_ended(seed);
         run(&mut world, Duration::from_secs(3));
@@ -314,7 +314,7 @@ fn a_follower_that_sees_the_leader_through_another_one_disturbs_nobody() {
 /// Case S7. Each write makes a snapshot and purges the log to its end; then nobody writes any more. A
 /// follower that was away finds no entry at all, and still gets everything.
 #[test]
-fn a_follower_behind_an_empty_log_gets_a_snapshot() {
+fn a_follower_behind_a_fully_compacted_log_gets_a_snapshot() {
     for seed in SEEDS {
         let mut setup = three(seed);
         (setup.max_raft_state, setup.load.clients, setup.load.reads) = (Some(1_000), 1, 0);
@@ -371,7 +371,7 @@ fn lag(world: &World, leader: usize, follower: usize) -> u64 {
 /// A map many times as large as the log's bound: while it is sent, the log behind it is compacted again and
 /// again.
 #[test]
-fn a_large_map_is_sent_once_while_writes_go_on() {
+fn a_large_snapshot_is_sent_only_once_while_writes_continue() {
     for seed in SEEDS {
         let mut setup = three(seed);
         (setup.max_raft_state, setup.sizes.tail_bytes) = (Some(8_000), 0);
@@ -385,7 +385,7 @@ fn a_large_map_is_sent_once_while_writes_go_on() {
 
 /// Each read of the leader's disk takes longer than an election timeout.
 #[test]
-fn a_follower_behind_a_disk_that_reads_slowly_slows_nobody() {
+fn slow_log_reads_for_a_lagging_follower_do_not_slow_commits() {
     for seed in SEEDS {
         let mut setup = three(seed);
         (setup.max_raft_state, setup.sizes.tail_bytes, setup.reads) = (None, 0, 400);
@@ -401,7 +401,7 @@ fn a_follower_behind_a_disk_that_reads_slowly_slows_nobody() {
 /// Case S3. A leader whose disk hangs makes way while it sends a snapshot, and goes on sending; the next one
 /// sends its own to the same follower.
 #[test]
-fn a_snapshot_on_its_way_when_another_leader_is_elected() {
+fn a_snapshot_transfer_that_overlaps_a_leader_change_keeps_all_invariants() {
     const MARK: &str = "a snapshot went on arriving when another leader was elected";
     for seed in SEEDS {
         let mut setup = three(seed);
@@ -430,7 +430,7 @@ fn a_snapshot_on_its_way_when_another_leader_is_elected() {
 /// everything: an answer to its life before, when its log was another one. Nothing may commit by it: the
 /// entries are on one disk.
 #[test]
-fn an_acknowledgement_of_what_was_never_sent_commits_nothing() {
+fn an_acknowledgement_of_unsent_entries_commits_nothing() {
     for seed in SEEDS {
         let mut setup = three(seed);
         setup.safety = Duration::from_secs(6);
@@ -460,7 +460,7 @@ fn an_acknowledgement_of_what_was_never_sent_commits_nothing() {
 /// place. The first leader stands still, leads for all it knows, and only then is told that the follower has
 /// its entry. That was true, and commits nothing: whoever had the entry did not vote for the next leader.
 #[test]
-fn an_acknowledgement_that_leaves_when_its_entry_is_replaced() {
+fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
     for seed in SEEDS {
         let mut setup = quiet(seed, 5);
         (setup.safety, setup.load.clients) = (Duration::from_secs(15), 2);
@@ -512,7 +512,7 @@ fn an_acknowledgement_that_leaves_when_its_entry_is_replaced() {
 
 /// Case P15. A follower dies again and again, right behind its start or when it could have asked for votes.
 #[test]
-fn a_follower_that_dies_at_each_start_disturbs_nobody() {
+fn a_crash_looping_follower_does_not_depose_the_leader() {
     const DEATHS: u64 = 50;
     for seed in SEEDS {
         let mut world = open_ended(seed);
@@ -547,7 +547,7 @@ fn a_follower_that_dies_at_each_start_disturbs_nobody() {
 /// Case N6. A leader is heard by everybody and hears no member: it makes room for another one, and has no
 /// part in further elections, neither as long as it is deaf nor when it hears again.
 #[test]
-fn a_leader_that_hears_nobody_steps_down_without_a_storm() {
+fn a_leader_that_receives_no_messages_steps_down_without_an_election_storm() {
     for seed in SEEDS {
         let mut world = open_ended(seed);
         let soon = world.setup.timing.election_max * 4;
@@ -604,7 +604,7 @@ fn a_learner_joins_and_a_removed_member_comes_back_once_it_is_allowed() {
 
 /// A learner first, whom the sole voter tells of commits, and crashes. With three voters the founder is paused while it leads.
 #[test]
-fn a_sole_voter_lends_its_map_until_it_has_grown_to_three() {
+fn a_sole_voter_serves_local_reads_until_the_cluster_has_grown_to_three() {
     for seed in 0..4 {
         let mut world = World::new(Setup { speaks: Speaks::Second, safety: LONG, ..quiet(seed, 1) });
         let lends =
@@ -634,7 +634,7 @@ fn a_sole_voter_lends_its_map_until_it_has_grown_to_three() {
 
 /// The only founder leads until it is gone, so no redirect ever names the two that came later.
 #[test]
-fn clerks_that_ask_for_the_members_outlive_the_only_server_they_were_given() {
+fn clients_that_refresh_the_member_list_survive_the_loss_of_their_only_seed_server() {
     let calls_after_its_end = |keeps_up| {
         let mut setup = Setup { speaks: Speaks::Second, safety: LONG, ..quiet(0, 1) };
         setup.load.keeps_up = keeps_up;
@@ -655,7 +655,7 @@ fn clerks_that_ask_for_the_members_outlive_the_only_server_they_were_given() {
 
 /// The leader reads a long log back from a slow disk, one entry at a time. A world waits for as long as the follower gains.
 #[test]
-fn a_member_that_catches_up_slowly_is_waited_for() {
+fn a_membership_change_waits_for_a_member_that_catches_up_slowly() {
     let mut setup = Setup { safety: Duration::from_secs(25), recipes: false, rebound: false, ..three(0) };
     (setup.max_raft_state, setup.sizes.tail_bytes, setup.reads) = (None, 0, 300);
     (setup.sizes.append_entries, setup.sizes.append_bytes) = (1, 200);
@@ -669,7 +669,7 @@ fn a_member_that_catches_up_slowly_is_waited_for() {
 
 /// The Raft core has taken the snapshot, and the node stops before its map does.
 #[test]
-fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
+fn a_snapshot_that_arrives_together_with_a_failed_sync_stops_the_node_cleanly() {
     let mut setup = Setup { safety: Duration::from_secs(10), ..three(0) };
     (setup.max_raft_state, setup.sizes.tail_bytes) = (Some(1_000), 0);
     let mut world = World::new(setup);
@@ -688,7 +688,7 @@ fn a_snapshot_may_arrive_in_the_turn_of_a_failed_sync() {
 
 /// As in the real transport. On a full disk two starts have one boot counter, and the late call would pass for a copy's.
 #[test]
-fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
+fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directory() {
     let mut world = World::new(Setup { speaks: Speaks::Second, safety: LONG, ..three(0) });
     run(&mut world, Duration::from_secs(2));
     let (dead, disk) = (world.nodes[1].lives, world.nodes[1].incarnation().disk);
@@ -707,7 +707,7 @@ fn a_late_call_of_a_dead_start_does_not_pass_for_a_copy() {
 
 /// The second machine then loses its disk as the faults end. It is the only one of its id, so the world must keep it.
 #[test]
-fn a_second_machine_of_an_id_comes_in_once_the_first_is_exchanged() {
+fn a_second_machine_with_a_members_id_joins_once_the_first_is_replaced() {
     let mut world = World::new(Setup { speaks: Speaks::Second, safety: LONG, ..three(0) });
     let wait = |world: &mut World, comes: &dyn Fn(&World) -> bool| {
         while !comes(world) {

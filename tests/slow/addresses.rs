@@ -36,7 +36,7 @@ async fn all_read(nodes: &Nodes, key: &str, value: &str) {
 
 /// A cluster that was packed up and unpacked elsewhere, or whose machines all got new addresses from the network.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn all_members_come_back_elsewhere_and_find_each_other() {
+async fn members_that_all_restart_at_new_addresses_find_each_other() {
     for protocol in [1, 2] {
         let mut nodes = Nodes::prepare(3);
         for time in 0..3 {
@@ -72,7 +72,7 @@ async fn a_member_that_has_moved_finds_the_others() {
 
 /// Nodes 2 and 3 are told only the address of node 1. No node listens at the addresses in their logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_that_know_one_address_find_each_other_elsewhere() {
+async fn moved_members_that_know_one_current_address_find_each_other() {
     let mut nodes = Nodes::prepare(3);
     for time in ["first", "second"] {
         ALL.into_iter().for_each(|id| relocate(&mut nodes, id));
@@ -97,7 +97,7 @@ async fn members_that_know_one_address_find_each_other_elsewhere() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copied_address_is_named_and_its_member_is_found_as_the_leader() {
+async fn a_duplicate_advertised_address_is_reported_and_its_member_is_still_found_as_the_leader() {
     let mut cluster = Cluster::by_init().await;
     let (own, copied) = (cluster.addresses[&3], format!("localhost:{}", cluster.addresses[&1].port()));
     cluster.terminate(3).await;

@@ -16,7 +16,7 @@ async fn start_two_without_volumes(cluster: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn after_init_two_members_without_their_volumes_begin_no_second_cluster() {
+async fn after_init_two_wiped_members_bootstrap_no_second_cluster() {
     let mut cluster = Cluster::by_init().await;
     let id = cluster.info(1).await.cluster_id;
     start_two_without_volumes(&mut cluster).await;
@@ -40,7 +40,7 @@ async fn after_init_two_members_without_their_volumes_begin_no_second_cluster() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn two_members_that_bootstrapped_without_their_volumes_are_fenced_by_the_third() {
+async fn two_wiped_members_that_bootstrapped_again_are_fenced_by_the_third() {
     let mut cluster = Cluster::by_peers().await;
     start_two_without_volumes(&mut cluster).await;
     cluster.put(&[2, 3], "new");
@@ -65,7 +65,7 @@ async fn two_members_that_bootstrapped_without_their_volumes_are_fenced_by_the_t
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn empty_nodes_that_have_heard_of_the_log_do_not_bootstrap_after_a_restart() {
+async fn empty_nodes_that_have_met_a_member_with_a_log_do_not_bootstrap_after_a_restart() {
     let mut cluster = Cluster::by_peers().await;
     cluster.kill_all();
     [2, 3].into_iter().for_each(|id| cluster.unmount(id));
@@ -82,7 +82,7 @@ async fn empty_nodes_that_have_heard_of_the_log_do_not_bootstrap_after_a_restart
 
 /// All go down before node 3 is refilled. Node 2 comes back without its volume, and node 1 is late.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_under_repair_bootstraps_with_nobody_and_keeps_its_quarantined_files() {
+async fn a_node_under_repair_does_not_bootstrap_and_keeps_its_quarantined_files() {
     let mut cluster = Cluster::by_peers().await;
     cluster.put(&ALL, "old");
     cluster.wait_equal().await;
@@ -99,7 +99,7 @@ async fn a_node_under_repair_bootstraps_with_nobody_and_keeps_its_quarantined_fi
 
 /// Node 3 is on another host, which is never found.
 #[tokio::test(flavor = "multi_thread")]
-async fn join_is_advised_where_a_line_would_bootstrap_and_a_member_is_on_another_host() {
+async fn status_advises_join_when_the_flags_could_bootstrap_and_a_member_is_on_another_host() {
     let advises = async |cluster: &Cluster, id| cluster.info(id).await.advises_join;
     let mut cluster = Cluster::prepare(2, &SHORT_WAITS);
     // Too long a label for any name server to be asked.

@@ -61,7 +61,7 @@ async fn a_log_of_64_mib_holds_its_bound() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_writers_at_a_small_bound_are_held_back_and_all_served() -> Outcome {
+async fn many_writers_at_a_small_log_bound_are_throttled_and_all_served() -> Outcome {
     const MAX: u64 = 20_000;
     let nodes = Nodes::start_with(3, |config| config.max_raft_state = Some(MAX)).await;
     let mut tasks = Vec::new();
@@ -95,7 +95,7 @@ async fn many_writers_at_a_small_bound_are_held_back_and_all_served() -> Outcome
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn sizes_are_checked_before_the_log_and_at_apply() -> Outcome {
+async fn size_limits_are_checked_before_proposing_and_when_applying() -> Outcome {
     let limits = Limits { key_bytes: 10, value_bytes: 100, ..Limits::default() };
     let nodes = Nodes::start_with(1, |config| config.limits = limits).await;
     let (node, member) = (&nodes[1].node, &nodes[1]);
@@ -113,7 +113,7 @@ async fn sizes_are_checked_before_the_log_and_at_apply() -> Outcome {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn members_and_limits_are_fixed_when_the_cluster_is_made() -> Outcome {
+async fn initial_members_and_limits_are_fixed_at_bootstrap() -> Outcome {
     let dir = tempfile::tempdir()?;
     let peers = free_addresses(2);
     let mut config = node_config(1, dir.path(), peers[&1]);

@@ -161,7 +161,7 @@ async fn a_member_accepts_with_its_renewed_certificate_while_writes_go_on() -> O
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_that_does_not_fit_changes_nothing() -> Outcome {
+async fn reloading_an_unsuitable_certificate_changes_nothing() -> Outcome {
     let cluster = Cluster::new(2)?;
     let (one, two) = (cluster.start(1).await, cluster.start(2).await);
     one.ready().await;
@@ -177,7 +177,7 @@ async fn a_certificate_that_does_not_fit_changes_nothing() -> Outcome {
 
 /// The manual's steps, with a member that was forgotten.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_authority_is_exchanged_under_writes() -> Outcome {
+async fn the_certificate_authority_is_rotated_during_writes() -> Outcome {
     let cluster = Cluster::new(3)?;
     let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start(3).await];
     nodes[0].ready().await;
@@ -232,7 +232,7 @@ async fn an_authority_is_exchanged_under_writes() -> Outcome {
 
 /// By clients and members that hold it, and not by those without whom the cluster would stand still.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcome {
+async fn a_revoked_key_opens_no_connection_and_its_open_connections_are_closed() -> Outcome {
     let cluster = Cluster::new(3)?;
     let nodes = [cluster.start(1).await, cluster.start(2).await, cluster.start_follower(3).await];
     for node in &nodes {
@@ -281,7 +281,7 @@ async fn a_revoked_key_opens_no_connection_and_ends_those_that_stand() -> Outcom
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whatever_waits_ends_when_its_certificate_is_refused() -> Outcome {
+async fn waiting_calls_end_when_their_certificate_is_refused() -> Outcome {
     for reason in ["is revoked", "was dropped"] {
         let cluster = Cluster::new(1)?;
         let (node, app) = (cluster.start(1).await, cluster.client("app")?);
@@ -320,7 +320,7 @@ async fn whatever_waits_ends_when_its_certificate_is_refused() -> Outcome {
 
 /// Otherwise the others would report the old certificate at the end of a CA rotation.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_renewed_member_calls_the_leader_on_a_new_connection() -> Outcome {
+async fn a_member_with_a_renewed_certificate_calls_the_leader_on_a_new_connection() -> Outcome {
     let cluster = Cluster::new(2)?;
     let (leader, follower) = (cluster.start(1).await, cluster.start_follower(2).await);
     let connections = async || {
@@ -337,7 +337,7 @@ async fn a_renewed_member_calls_the_leader_on_a_new_connection() -> Outcome {
 
 /// No leader tells it that the entry with the revocation is committed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_revoked_key_stays_out_after_a_restart() -> Outcome {
+async fn a_revoked_key_is_still_refused_after_a_restart() -> Outcome {
     let cluster = Cluster::new(2)?;
     let nodes = [cluster.start(1).await, cluster.start(2).await];
     cluster.client("app")?.put("connected", "app").await?;
@@ -356,7 +356,7 @@ async fn a_revoked_key_stays_out_after_a_restart() -> Outcome {
 }
 
 #[test]
-fn steps_in_the_wrong_order_are_refused_with_what_to_do() -> Outcome {
+fn certificate_rotation_steps_in_the_wrong_order_are_refused_with_advice() -> Outcome {
     let cluster = Cluster::new(1)?;
     let silent = std::net::UdpSocket::bind("127.0.0.1:0")?;
     let revoke =

@@ -16,7 +16,8 @@ const WRITES: usize = 5;
 /// Another cluster begins at the same addresses, with a log of its own. Its sessions have the same names as
 /// the old ones, and nobody may be answered with what another clerk did.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_a_new_cluster_acknowledges_to_clerks_of_the_old_one_is_done() -> Result<(), Box<dyn Error>> {
+async fn writes_that_a_new_cluster_acknowledges_to_clients_of_the_old_cluster_are_applied()
+-> Result<(), Box<dyn Error>> {
     let (dir, address) = (tempfile::tempdir()?, free_address());
     let start = async |name: &str| Member::start(node_config(1, dir.path().join(name), address)).await;
     let connect = || {
@@ -52,7 +53,8 @@ async fn what_a_new_cluster_acknowledges_to_clerks_of_the_old_one_is_done() -> R
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_another_authority_is_named_at_once() -> Result<(), Box<dyn Error>> {
+async fn a_client_reports_a_node_of_another_certificate_authority_immediately() -> Result<(), Box<dyn Error>>
+{
     let (dir, address) = (tempfile::tempdir()?, free_address());
     let _node = Member::start(node_config(1, dir.path().join("data"), address)).await;
     let (authority, identity) = (dir.path().join("authority"), dir.path().join("client"));
@@ -70,7 +72,7 @@ async fn a_node_of_another_authority_is_named_at_once() -> Result<(), Box<dyn Er
 /// A long way, or a machine so busy that nothing on it is quick: a handshake takes two round trips, of 350 ms
 /// here.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_server_that_is_slow_to_greet_is_reached() -> Result<(), Box<dyn Error>> {
+async fn a_client_reaches_a_server_with_a_slow_handshake() -> Result<(), Box<dyn Error>> {
     let (dir, address) = (tempfile::tempdir()?, free_address());
     let node = Member::start(node_config(1, dir.path(), address)).await;
     node.put("k", "v").await?;

@@ -19,7 +19,7 @@ fn run_with_stdin(args: &[&str], reach: &[String], stdin: &[u8]) -> Ended {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_print_what_they_did() {
+async fn subcommands_print_their_results() {
     let cluster = Cluster::start(&[]).await;
     values(&cluster).await;
     versions(&cluster);
@@ -134,7 +134,7 @@ fn load(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_an_answer_a_command_ends_in_time() {
+async fn a_command_without_a_response_ends_at_its_timeout() {
     let cluster = Cluster::start(&[]).await;
     cluster.call(&["put", "k", "v"]).code(0);
     cluster.wait_all_applied().await;
@@ -172,7 +172,7 @@ async fn relay_without_late_answers(socket: UdpSocket, node: SocketAddr, bytes: 
 
 /// The timeout must run out, but only after the write was sent. It doubles until this machine gets that far.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_that_was_sent_and_not_answered_is_unknown() {
+async fn a_write_that_was_sent_and_not_answered_exits_as_unknown() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     let (value, mut seconds) = (vec![b'v'; 200_000], 1);
@@ -194,7 +194,7 @@ async fn a_write_that_was_sent_and_not_answered_is_unknown() {
 }
 
 #[test]
-fn what_cannot_be_asked_for_is_refused_in_words() {
+fn invalid_arguments_are_refused_with_an_explanation() {
     for (args, words) in [
         (&["put", "k"][..], "<VALUE>"),
         (&["get", "k", "--servers", "127.0.0.1:1", "--timeout", "5"], "no unit"),

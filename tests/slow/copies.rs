@@ -28,7 +28,7 @@ async fn old_members_that_come_back_after_a_restore_are_fenced() {
 
 /// Node 2 is down. Nodes 1 and 3 take a write; then node 3 is set back, and serves with node 2 before node 1 has booted.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_late_member_keeps_a_write_that_one_set_back_and_one_behind_have_lost() {
+async fn a_late_member_keeps_a_write_that_a_rolled_back_member_and_a_lagging_member_lack() {
     let mut cluster = Cluster::by_peers().await;
     cluster.stop_each(&[3]).await;
     cluster.copy_volume(3);

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use support::{Cluster, Ended, copy_dir, eventually, finishes, run};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_is_named_and_keeps_a_node_from_starting() {
+async fn a_node_with_a_damaged_file_refuses_to_start_and_names_the_damage() {
     let mut cluster = Cluster::start(&["--max-raft-state", "256KiB", "--limit-value", "8KiB"]).await;
     let clerk = cluster.clerk();
     // Five segments of 64 KiB: a snapshot at three quarters of the bound, sealed ones above it, one in use.

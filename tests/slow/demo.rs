@@ -8,7 +8,7 @@ use support::{Running, eventually_blocking, run};
 
 /// A slow machine may do too little in a short run, which then says so. A run that finds a problem is never repeated.
 #[test]
-fn a_short_demo_is_well() {
+fn a_short_demo_passes() {
     let conclusive = |seconds| {
         let temp = tempfile::tempdir().unwrap();
         let line = format!(
@@ -41,14 +41,14 @@ fn start_long_demo(temp: &tempfile::TempDir) -> Running {
 }
 
 #[test]
-fn its_nodes_end_when_it_is_killed() {
+fn the_nodes_of_the_demo_exit_when_the_demo_is_killed() {
     let temp = tempfile::tempdir().unwrap();
     start_long_demo(&temp).kill();
     eventually_blocking("the nodes to end", || nodes_in(&temp).is_empty());
 }
 
 #[test]
-fn a_node_that_somebody_else_kills_is_a_failure_and_its_data_is_kept() {
+fn a_node_killed_from_outside_fails_the_demo_and_its_data_is_kept() {
     let temp = tempfile::tempdir().unwrap();
     let demo = start_long_demo(&temp);
     signal(nodes_in(&temp)[0], "KILL");

@@ -51,7 +51,7 @@ async fn wait_for_the_next_segment(cluster: &Cluster) {
 
 /// Case P13. The log's files are open by then: nothing more may be opened, and writes go on.
 #[tokio::test(flavor = "multi_thread")]
-async fn without_descriptors_the_open_log_still_writes() {
+async fn an_open_log_still_writes_when_file_descriptors_run_out() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     wait_for_the_next_segment(&cluster).await;
@@ -73,7 +73,7 @@ async fn without_descriptors_the_open_log_still_writes() {
 
 /// The same from the start on.
 #[tokio::test(flavor = "multi_thread")]
-async fn few_files_are_refused_in_words_or_enough() {
+async fn a_node_with_a_low_file_descriptor_limit_either_serves_or_stops_with_a_message() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     cluster.clerk().put("log", "").await.unwrap();

@@ -18,7 +18,7 @@ async fn stopped_cluster(name: &str) -> Nodes {
 /// Two clusters of one user have the same authority, ids and limits: nothing but their members' memory of
 /// each other tells their directories apart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_directory_of_another_cluster_is_not_taken_in() {
+async fn a_node_with_the_directory_of_another_cluster_is_not_admitted() {
     let (mut ours, mut theirs) = tokio::join!(stopped_cluster("ours"), stopped_cluster("theirs"));
     ours.configs.get_mut(&3).unwrap().dir.clone_from(&theirs.configs[&3].dir);
     for id in ALL {
@@ -38,7 +38,8 @@ async fn a_directory_of_another_cluster_is_not_taken_in() {
 
 /// Without its certificate a log opens on this machine alone, for a user who may read its directory anyway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_identity_does_not_lock_the_data_away() -> Result<(), Box<dyn std::error::Error>> {
+async fn a_data_directory_opens_on_loopback_after_its_certificate_is_lost()
+-> Result<(), Box<dyn std::error::Error>> {
     let dir = tempfile::tempdir()?;
     let at = |name: &str| dir.path().join(name);
     for authority in ["first", "second"] {

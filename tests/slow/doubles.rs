@@ -5,7 +5,7 @@ use support::{DEADLINE, Member, Nodes, WAIT_UNIT, eventually, free_address};
 
 /// The machine that is there first stays the member. When it is gone, the other one takes its place by itself.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_second_machine_under_one_id_waits_for_the_end_of_the_first() {
+async fn a_second_machine_with_a_members_id_waits_until_the_first_stops() {
     let mut nodes = Nodes::start(3).await;
     let disk = |members: Members| members.get(3).and_then(|member| member.disk);
     let first = eventually("a disk id of node 3", async || disk(nodes[1].members().await.unwrap())).await;

@@ -33,7 +33,7 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
 /// As for a service with `LimitFSIZE`: without us the write beyond the limit is a signal that ends the
 /// process.
 #[test]
-fn a_file_that_may_not_grow_is_an_error_and_no_signal() {
+fn exceeding_the_file_size_limit_gives_an_error_and_no_fatal_signal() {
     let dir = tempfile::tempdir().unwrap();
     let long = raftmap(&["completions", "bash"]);
     let mut shell = Command::new("sh");

@@ -39,7 +39,7 @@ async fn settled_heap() -> usize {
 
 /// What a load needed is given back when it is over: queues, windows, the log's end and pending requests.
 #[test]
-fn the_heap_of_a_cluster_is_back_at_its_base_after_a_load() {
+fn the_heap_of_a_cluster_returns_to_its_baseline_after_a_load() {
     if ran_in_own_process() {
         return;
     }

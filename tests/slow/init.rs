@@ -4,7 +4,7 @@ use raftmap::BootstrapState::{AwaitsInit, AwaitsPeers, Initializing};
 use support::{ALL, Cluster, Ended, Gate, Running, TIMEOUT, eventually, raftmap};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_write_is_accepted_before_all_vote_and_a_killed_init_goes_on() {
+async fn no_write_is_accepted_before_all_members_vote_and_bootstrap_survives_a_killed_init() {
     let mut cluster = Cluster::joining(3);
     let gate = Gate::before(&mut cluster, 3).await;
     cluster.spawn_each(&ALL);
@@ -33,7 +33,7 @@ async fn no_write_is_accepted_before_all_vote_and_a_killed_init_goes_on() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_begins_while_a_listed_node_is_down_or_another_one_or_would_bootstrap() {
+async fn init_refuses_while_a_listed_node_is_down_has_another_id_or_would_bootstrap_itself() {
     let mut cluster = Cluster::joining(3);
     cluster.spawn_each(&[1, 2]);
     // `init` has heard nodes 1 and 2 when it reports this.

@@ -32,7 +32,7 @@ fn other_formats_are_imported_whole_or_not_at_all() {
 }
 
 #[test]
-fn a_refused_pipe_writes_nothing() {
+fn a_refused_import_from_a_pipe_writes_nothing() {
     let node = Alone::start(&[]);
     let piped = |text: String, flags: &[&str]| {
         let mut import = raftmap(&[&["import", "-"], flags].concat());
@@ -64,7 +64,7 @@ fn a_ttl_survives_export_and_import() {
 }
 
 #[test]
-fn the_whole_map_is_deleted_only_where_that_is_said() {
+fn deleting_the_whole_map_requires_the_all_flag() {
     let node = Alone::start(&[]);
     ["a/1", "a/2", "b"].iter().for_each(|key| _ = node.call(&["put", key, "v"]).code(0));
     node.call(&["transact", &file(&node, "empty", r#"{"do":"clear","key":""}"#)]).code(2);
@@ -74,7 +74,7 @@ fn the_whole_map_is_deleted_only_where_that_is_said() {
 }
 
 #[test]
-fn a_transaction_is_refused_at_the_line_that_passes_its_limit() {
+fn an_oversized_transaction_file_is_refused_at_the_line_that_exceeds_the_limit() {
     let node = Alone::start(&[]);
     let line = format!("{}\n", json!({ "do": "put", "key": "k", "value": "v".repeat(400_000) }));
     let refused = node.call(&["transact", &file(&node, "large", line.repeat(9) + "no JSON\n")]).code(2);
@@ -101,7 +101,7 @@ fn escape_codes_of_a_user_do_not_reach_the_terminal() {
 }
 
 #[test]
-fn a_list_may_end_with_a_comma_and_a_log_level_be_a_word() {
+fn a_list_flag_may_end_with_a_comma_and_a_log_level_may_be_a_plain_word() {
     let node = Alone::start(&[]);
     let get = |servers: &str, level: &str| {
         let mut get = raftmap(&["get", "k", "--timeout", TIMEOUT, "--servers", servers]);

@@ -83,7 +83,7 @@ fn neither_the_lock_nor_its_command_outlives_the_other() {
 }
 
 #[test]
-fn a_lost_lock_ends_every_descendant() {
+fn a_lost_lock_kills_every_descendant_of_its_command() {
     let node = Alone::start(&[]);
     let holder = hold(&node, STEP);
     node.call(&["delete", "--prefix", "job/"]).code(0);
@@ -105,7 +105,7 @@ fn a_suspended_job_does_not_run_beside_the_next_holder() {
 }
 
 #[test]
-fn a_child_from_before_the_command_is_not_waited_for() {
+fn lock_does_not_wait_for_a_child_process_that_predates_its_command() {
     let node = Alone::start(&[]);
     let mut shell = after("sleep 1000 & true", &lock(&node, &["job", "--", "true"]));
     let mut shell = shell.stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).spawn().unwrap();
@@ -125,7 +125,7 @@ fn a_descendant_in_another_process_group_ends_before_the_lock_is_free() {
 
 /// The command takes longer to stop than it would get if the lock were lost.
 #[test]
-fn signals_are_passed_on_and_a_safe_lock_leaves_the_command_its_time() {
+fn lock_forwards_signals_and_lets_the_command_finish_while_the_lock_is_held() {
     let node = Alone::start(&[]);
     let script =
         "trap 'echo reloaded' HUP; trap 'sleep 6; exit 7' TERM; echo up; while true; do sleep 0.1; done";
@@ -137,7 +137,7 @@ fn signals_are_passed_on_and_a_safe_lock_leaves_the_command_its_time() {
 }
 
 #[test]
-fn a_wait_for_the_lock_is_told_and_has_a_bound() {
+fn a_wait_for_the_lock_is_reported_and_has_a_timeout() {
     let node = Alone::start(&[]);
     let _holder = hold(&node, "echo up; exec sleep 1000");
     let waiter = Running::start(&mut lock(&node, &["job", "--", "true"]));

@@ -125,7 +125,7 @@ fn one_of(nodes: u64) -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes() {
+async fn a_member_is_replaced_added_removed_and_rebuilt_while_a_client_writes() {
     let (mut cluster, before) = three().await;
     let (clerk, writer) = (cluster.clerk(), Writer::start(cluster.clerk()));
 
@@ -165,7 +165,7 @@ async fn a_member_is_replaced_added_removed_and_filled_anew_while_a_clerk_writes
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_can_lead_only_after_a_restart_without_the_flag() {
+async fn a_learner_can_lead_only_after_a_restart_without_the_learner_flag() {
     let mut cluster = one_of(2);
     let clerk = cluster.clerk();
     cluster.spawn_with(2, &["--learner"]);
@@ -192,7 +192,7 @@ async fn a_learner_can_lead_only_after_a_restart_without_the_flag() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_directory_is_filled_anew() {
+async fn a_damaged_directory_is_rebuilt_from_the_other_members() {
     let (mut cluster, before) = three().await;
     let (clerk, writer) = (cluster.clerk(), Writer::start(cluster.clerk()));
     cluster.terminate(3).await;
@@ -214,7 +214,7 @@ async fn newest_snapshot(dir: &Path) -> PathBuf {
 
 /// The map in memory is sound, and no client writes: no snapshot would be due for the log's sake.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_leader_whose_snapshot_is_damaged_or_gone_fills_a_member_from_a_new_one() {
+async fn a_leader_whose_snapshot_is_damaged_or_missing_sends_a_member_a_new_snapshot() {
     let (mut cluster, _) = three().await;
     let clerk = cluster.clerk();
     let rot = |path: &Path| fs::OpenOptions::new().write(true).open(path)?.write_all_at(&[0xff; 8], 200);
@@ -239,7 +239,7 @@ async fn a_leader_whose_snapshot_is_damaged_or_gone_fills_a_member_from_a_new_on
 
 /// Node 1 began alone and has left. The others' command lines and the clerk were given only its address.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_member_is_filled_though_its_line_names_only_one_that_has_left() {
+async fn a_damaged_member_is_rebuilt_although_its_flags_name_only_a_removed_member() {
     let mut cluster = one_of(4);
     let clerk = cluster.clerk();
     clerk.put("k", "kept").await.unwrap();
@@ -259,7 +259,7 @@ async fn a_damaged_member_is_filled_though_its_line_names_only_one_that_has_left
 
 /// Nothing can be ended beside a voter that stands still, and nothing is held up for it.
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_say_what_a_silent_voter_keeps_them_from() {
+async fn member_commands_explain_that_a_silent_voter_blocks_the_change() {
     let (mut cluster, _) = three().await;
     cluster.kill(3);
     let dead = cluster.addresses[&3].to_string();
@@ -302,7 +302,7 @@ async fn is_not_repaired(cluster: &mut Cluster, reason: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_repair_touches_no_copy_and_no_files_of_another_cluster() {
+async fn a_repair_touches_no_copied_directory_and_no_files_of_another_cluster() {
     let (mut cluster, _) = three().await;
     let (dir, foreign) = (cluster.node_dir(3), cluster.dir.path().join("foreign"));
     eventually("the cluster id on node 3", async || cluster.info(3).await.cluster_id).await;
@@ -330,7 +330,7 @@ async fn a_repair_touches_no_copy_and_no_files_of_another_cluster() {
 
 /// Its directory is set back while it is down, and a copy of it is started beside it.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
+async fn a_stale_copy_of_a_data_directory_is_never_accepted_as_the_member() {
     let (mut cluster, before) = three().await;
     let (clerk, writer) = (cluster.clerk(), Writer::start(cluster.clerk()));
     let copy = cluster.dir.path().join("copy");
@@ -367,7 +367,7 @@ async fn an_older_copy_of_a_directory_never_speaks_for_its_disk() {
 
 /// Its old disk still has the seat, and no majority is there to change that.
 #[tokio::test(flavor = "multi_thread")]
-async fn status_does_not_call_an_emptied_member_a_voter() {
+async fn status_does_not_report_a_wiped_member_as_a_voter() {
     let mut cluster = Cluster::prepare(2, &[]);
     cluster.spawn_all().await;
     cluster.clerk().add("at level 2", 1).await.unwrap();
@@ -391,7 +391,7 @@ async fn status_does_not_call_an_emptied_member_a_voter() {
 
 /// After a power cut node 2 has lost a write that only node 1 shares, and node 1 is the last to boot.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
+async fn a_long_startup_check_saves_a_write_whose_only_holder_starts_late() {
     let mut cluster = Cluster::start(&["--startup-wait", "10m"]).await;
     let clerk = cluster.clerk();
     clerk.add("at level 2", 1).await.unwrap();
@@ -422,7 +422,7 @@ async fn a_long_roll_call_saves_a_write_whose_only_holder_comes_late() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_living_member_is_exchanged_once_by_a_line_that_stays() {
+async fn a_replace_flag_replaces_a_live_member_once_even_if_the_flag_stays_set() {
     let (mut cluster, _) = three().await;
     let (clerk, writer) = (cluster.clerk(), Writer::start(cluster.clerk()));
     let line = ["--replace", "3"];
@@ -454,7 +454,7 @@ async fn a_node_is_not_added_at_an_address_where_it_does_not_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
+async fn status_and_backup_tolerate_a_server_name_that_does_not_resolve() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     // Too long a label for any name server to be asked.
@@ -472,7 +472,7 @@ async fn status_and_backup_bear_a_name_that_went_with_its_machine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_at_level_1_does_not_claim_to_keep_a_stranger_out() {
+async fn removing_a_non_member_at_cluster_version_1_does_not_claim_to_ban_it() {
     let mut cluster = Cluster::prepare(1, &["--max-protocol", "1"]);
     cluster.spawn(1);
     let said = cluster.operate(&["member", "remove", "7"]).code(0);

@@ -121,7 +121,7 @@ async fn a_readiness_check_is_not_timed_as_a_read() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_metric_that_an_alert_names_is_exported() {
+async fn every_metric_that_an_alert_rule_names_is_exported() {
     let mut cluster = Cluster::prepare(2, &[]);
     let all = [spawn(&mut cluster, 1), spawn_with(&mut cluster, 2, &["--memory", "16MiB"])];
     // Only node 2 moves to tables.
@@ -141,7 +141,7 @@ async fn every_metric_that_an_alert_names_is_exported() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn many_clients_do_not_lock_out_a_probe() {
+async fn many_http_clients_do_not_lock_out_a_health_probe() {
     let mut cluster = Cluster::prepare(1, &[]);
     let address = spawn(&mut cluster, 1);
     once(address, "/readyz", 200);
@@ -155,7 +155,7 @@ async fn many_clients_do_not_lock_out_a_probe() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_listener_is_live_before_its_node_and_not_after_it() {
+async fn the_http_listener_is_live_before_its_node_starts_and_not_after_it_stops() {
     let listener = raftmap::http::listen(([127, 0, 0, 1], 0).into()).await.unwrap();
     let code = |path| send(listener.address(), path).unwrap().0;
     assert_eq!([code("GET /livez"), code("GET /readyz"), code("GET /")], [200, 503, 200]);
@@ -167,7 +167,7 @@ async fn a_listener_is_live_before_its_node_and_not_after_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_program_gets_metrics_and_changes_without_a_listener() {
+async fn an_application_gets_metrics_and_leader_changes_without_an_http_listener() {
     let mut nodes = Nodes::start(1).await;
     let (monitor, clerk) = (nodes[1].node.monitor(), &nodes[1]);
     let before = monitor.metrics_text().await.unwrap();

@@ -3,7 +3,7 @@
 use support::{Cluster, eventually};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_voter_that_does_not_lead_saves_the_latest_write_and_hands_it_on() {
+async fn a_no_lead_voter_preserves_the_latest_write_and_hands_leadership_over() {
     let mut cluster = Cluster::prepare(3, &[]);
     cluster.spawn(1);
     cluster.spawn(2);

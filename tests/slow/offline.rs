@@ -9,7 +9,7 @@ use raftmap::net::Authority;
 use support::{Cluster, Running, run};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_belongs_to_one_process() {
+async fn a_data_directory_is_locked_by_one_process() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     cluster.call(&["put", "color", "green"]).code(0);
@@ -39,7 +39,7 @@ async fn a_directory_belongs_to_one_process() {
 }
 
 #[test]
-fn certificates_are_made_once_and_keys_are_private() {
+fn certificates_are_created_once_and_key_files_are_private() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     let made = run(&["cert", "new-cluster", "--out", &path("authority"), "--json"]).code(0);
@@ -59,7 +59,7 @@ fn certificates_are_made_once_and_keys_are_private() {
 }
 
 #[test]
-fn without_an_identity_no_server_is_to_blame() {
+fn a_command_without_a_certificate_blames_the_missing_certificate_and_not_the_server() {
     for command in [vec!["status"], vec!["get", "color"]] {
         let args = [command, vec!["--servers", "192.0.2.1:7001"]].concat();
         let refused = run(&args).code(2);
@@ -69,7 +69,7 @@ fn without_an_identity_no_server_is_to_blame() {
 }
 
 #[test]
-fn the_command_creates_the_authority_of_a_directory() -> raftmap::Result<()> {
+fn cert_new_cluster_creates_the_authority_for_an_existing_data_directory() -> raftmap::Result<()> {
     let temp = tempfile::tempdir()?;
     let [dir, out] = ["map", "authority"].map(|name| temp.path().join(name).display().to_string());
     let create = || run(&["cert", "new-cluster", "--for-dir", &dir, "--out", &out]);

@@ -95,7 +95,7 @@ async fn a_single_node_outgrows_its_memory_and_restarts_under_a_limit_on_address
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn removing_the_member_that_keeps_the_way_back_open_says_so() {
+async fn removing_the_last_member_that_allows_a_downgrade_prints_a_warning() {
     let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.spawn_with(3, &["--max-protocol", "2"]);
     cluster.spawn_each(&[1, 2]);

@@ -32,7 +32,7 @@ fn exit_code(mut child: Child) -> Option<i32> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_whose_log_nobody_reads_serves_and_stops() {
+async fn a_node_whose_stderr_is_not_read_still_serves_and_stops() {
     let cluster = Cluster::prepare(1, &[]);
     let (stderr, unread) = full_pipe();
     let mut serve = cluster.serve(1);
@@ -44,7 +44,7 @@ async fn a_node_whose_log_nobody_reads_serves_and_stops() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn signals_that_mean_something_to_others_end_no_node() {
+async fn unrelated_signals_do_not_stop_a_node() {
     let cluster = Cluster::prepare(1, &[]);
     // As `nohup` does it, for this test may have a terminal.
     let mut shell = after("trap '' HUP", &cluster.serve(1));
@@ -60,7 +60,7 @@ async fn signals_that_mean_something_to_others_end_no_node() {
 /// `script` gives it a terminal, which ends with `script`.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_node_ends_in_good_order_with_its_terminal() {
+fn a_node_shuts_down_cleanly_when_its_terminal_hangs_up() {
     let cluster = Cluster::prepare(1, &[]);
     let serve = cluster.serve(1);
     // Its standard input is the terminal, too, whose end is another matter.
@@ -81,7 +81,7 @@ fn a_node_ends_in_good_order_with_its_terminal() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_is_listed_whoever_reads_it() {
+async fn scan_lists_every_pair_for_fast_slow_and_closing_readers() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     let clerk = cluster.clerk();

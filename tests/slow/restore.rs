@@ -35,7 +35,7 @@ async fn until_node_2_votes(clerk: &Clerk) {
 
 /// One disk of three is gone, and the two others are damaged, each in another place.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
+async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_any_of_them() {
     let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
     let clerk = cluster.clerk();
     let mut versions = BTreeMap::new();
@@ -118,7 +118,7 @@ async fn nothing_is_lost_that_one_of_the_damaged_disks_has_whole() {
 }
 
 #[test]
-fn what_cannot_be_restored_is_said() {
+fn an_impossible_restore_is_refused_with_its_reason() {
     let temp = tempfile::tempdir().unwrap();
     let path = |name: &str| temp.path().join(name).display().to_string();
     let restore = |from: &str| {
@@ -142,7 +142,7 @@ fn what_cannot_be_restored_is_said() {
 /// Node 1 is restored, and the two others go on as the old cluster. The two clusters run in turn: beside its successor, an old
 /// member is fenced at the next election.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clerk_that_has_met_the_restored_cluster_leaves_the_old_one_alone() {
+async fn a_client_that_has_seen_the_restored_cluster_refuses_the_old_cluster() {
     let mut cluster = Cluster::start(&["--max-protocol", "2"]).await;
     cluster.clerk().put("color", "green").await.unwrap();
     cluster.wait_equal().await;

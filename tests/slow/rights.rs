@@ -145,7 +145,7 @@ async fn cluster() -> Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_is_allowed_or_refused_as_the_identity_says() {
+async fn every_call_is_allowed_or_refused_according_to_the_certificate() {
     let cluster = cluster().await;
     for (identity, _, under_app, beyond) in IDENTITIES {
         cluster.clerk().put("app/first", "v").await.unwrap();
@@ -239,7 +239,7 @@ fn subcommands(words: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn every_subcommand_has_a_row() {
+fn every_subcommand_has_a_row_in_the_permission_table() {
     let rows = COMMANDS_UNDER_APP.iter().chain(COMMANDS_BEYOND_APP).map(|(_, line)| line);
     let rows = Vec::from_iter(rows.chain(WITHOUT_A_CLUSTER).map(|line| format!("{line} ")));
     let mut missing = subcommands(&[]);
@@ -265,7 +265,7 @@ fn run_as(cluster: &Cluster, identity: &str, line: &str) -> Ended {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_is_allowed_or_refused_as_the_identity_says() {
+async fn every_subcommand_is_allowed_or_refused_according_to_the_certificate() {
     let cluster = cluster().await;
     let write = |name, text: &str| std::fs::write(cluster.dir.path().join(name), text).unwrap();
     write("steps.jsonl", "{\"do\":\"put\",\"key\":\"app/k\",\"value\":\"v\"}\n");
@@ -297,7 +297,7 @@ async fn every_command_is_allowed_or_refused_as_the_identity_says() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_an_operator_bootstraps() {
+async fn only_an_operator_certificate_can_bootstrap_a_cluster() {
     let mut cluster = prepared();
     cluster.founders.clear();
     cluster.spawn(1);
@@ -308,7 +308,7 @@ async fn only_an_operator_bootstraps() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_removed_member_is_no_operator_until_it_is_allowed() {
+async fn a_removed_member_has_no_operator_rights_until_it_is_allowed_again() {
     let cluster = cluster().await;
     run_as(&cluster, "", "cert node --cluster authority --id 9 --out removed").code(0);
     run_as(&cluster, "removed", "member remove 9").code(0);

@@ -57,7 +57,7 @@ fn a_node_is_configured_by_variables_alone_logs_json_and_notifies_its_manager() 
 
 #[cfg(target_os = "linux")]
 #[test]
-fn a_manager_at_an_abstract_socket_gets_every_notification() {
+fn a_service_manager_at_an_abstract_socket_gets_every_notification() {
     use std::os::linux::net::SocketAddrExt;
     let (dir, listen) = (tempfile::tempdir().unwrap(), free_address().to_string());
     let name = dir.path().display().to_string();

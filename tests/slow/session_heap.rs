@@ -29,7 +29,7 @@ fn run(map: &mut StateMachine, at: u64, session: u64, numbers: (u64, u64)) {
 }
 
 #[test]
-fn idle_sessions_are_small_and_images_are_free() {
+fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
     if ran_in_own_process() {
         return;
     }

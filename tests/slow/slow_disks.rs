@@ -12,7 +12,7 @@ use support::{Nodes, TIMING, eventually, pause, stays_pending};
 use crate::slow_fs::{Slow, nodes_on, put_all};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_moment_without_file_descriptors_passes() {
+async fn a_node_survives_a_brief_lack_of_file_descriptors() {
     let fs = Slow::default();
     let nodes = nodes_on(&fs, 1, 8 << 20, TIMING).await;
     for first in 0..12 {
@@ -51,7 +51,7 @@ async fn filled(fs: impl Fs, count: u64) -> Nodes {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn reads_go_on_where_all_disks_are_full() {
+async fn reads_continue_when_all_disks_are_full() {
     let mut nodes = filled(OsFs, 3).await;
     let leader = nodes.leader().await;
     for _ in 0..5 {
@@ -67,7 +67,7 @@ async fn reads_go_on_where_all_disks_are_full() {
 
 /// Each segment is full before the attempt to create the next one has ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn no_entry_waits_for_a_file_that_finds_no_space() {
+async fn no_entry_waits_for_a_spare_segment_that_the_disk_has_no_space_for() {
     let nodes = filled(Slow { space: Duration::from_millis(200), ..Slow::default() }, 1).await;
     assert_eq!(nodes[1].get("key").await.unwrap().unwrap().value, "value");
 }

@@ -14,7 +14,7 @@ fn line(cluster: &Cluster, words: &str) -> String {
 
 /// A relative path leads elsewhere when a service is started from elsewhere: the whole one shows it.
 #[test]
-fn a_member_that_begins_a_log_says_where() {
+fn a_member_that_bootstraps_logs_the_absolute_path_of_its_directory() {
     let cluster = Cluster::prepare(3, &[]);
     let (root, dir) = (cluster.dir.path(), cluster.node_dir(1));
     let serve = cluster.serve(1);
@@ -51,7 +51,7 @@ fn a_certificate_is_renewed_under_a_running_node() {
 
 /// The member that dials learns why it is not taken in. So must the other one, which may have the wrong certificate.
 #[test]
-fn a_member_that_is_dialled_hears_that_the_certificates_do_not_fit() {
+fn a_dialled_member_logs_that_the_certificates_do_not_match() {
     let mut cluster = Cluster::prepare(2, &[]);
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     fs::remove_dir_all(path("identity-2")).unwrap();

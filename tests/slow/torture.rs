@@ -41,7 +41,7 @@ fn was_only_interrupted(json: &Value) {
 
 /// Writes are acknowledged before and after a kill -9, whatever the machine's speed.
 #[test]
-fn a_short_run_with_every_fault_is_well() {
+fn a_short_torture_run_with_every_fault_passes() {
     let temp = tempfile::tempdir().unwrap();
     let history = temp.path().join("history.jsonl");
     let line = "torture --minutes 60 --clients 4 --faults kill,stop,partition,disk --history history.jsonl";
@@ -120,7 +120,7 @@ fn ledger_is_whole(path: &Path, json: &Value) {
 
 /// The data directories are deleted while the run has killed all nodes.
 #[test]
-fn a_loss_is_noticed() {
+fn torture_detects_a_lost_write() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("run");
     let mut torture = command(&temp, "torture --minutes 60 --clients 2 --faults kill");
@@ -151,7 +151,7 @@ fn a_loss_is_noticed() {
 }
 
 #[test]
-fn an_interrupt_ends_it_with_a_report_and_a_second_one_at_once() {
+fn an_interrupt_ends_torture_with_a_report_and_a_second_interrupt_ends_it_immediately() {
     let temp = tempfile::tempdir().unwrap();
     let torture = || command(&temp, "torture --minutes 60 --clients 1 --faults stop --tally tally.json");
     let report = |torture: Running| {
@@ -191,7 +191,7 @@ fn an_interrupt_ends_it_with_a_report_and_a_second_one_at_once() {
 }
 
 #[test]
-fn what_cannot_be_asked_for_is_said() {
+fn torture_refuses_invalid_arguments_with_an_explanation() {
     let dir = tempfile::tempdir().unwrap();
     let (used, ledger) = (dir.path().display().to_string(), dir.path().join("history.jsonl"));
     fs::write(&ledger, b"older\n").unwrap();

@@ -5,7 +5,7 @@ use serde_json::json;
 use support::{Alone, eventually_blocking};
 
 #[test]
-fn several_keys_are_changed_together_or_not_at_all() {
+fn a_transaction_changes_several_keys_atomically() {
     let node = Alone::start(&[]);
     assert_eq!(node.call(&["add", "visits"]).code(0).text(), "1\n");
     assert_eq!(node.call(&["add", "visits", "-3"]).code(0).text(), "-2\n");
@@ -64,7 +64,7 @@ fn a_ttl_is_set_and_extended_until_the_key_expires() {
 }
 
 #[test]
-fn members_that_speak_protocol_1_refuse_them_and_say_so() {
+fn members_limited_to_protocol_1_refuse_transactions_with_an_explanation() {
     let node = Alone::start(&["--max-protocol", "1"]);
     let refused = node.call(&["add", "visits"]).code(4);
     assert!(

@@ -19,7 +19,7 @@ fn import(node: &Alone, file: &Path, more: &[&str]) -> Ended {
 }
 
 #[test]
-fn a_map_goes_from_one_cluster_to_another() {
+fn export_and_import_copy_a_map_between_clusters() {
     let (old, new) = (Alone::start(&[]), Alone::start(&["--limit-value", "1000"]));
     let file = old.dir.path().join("map.jsonl");
     let lines: Vec<String> =
@@ -70,7 +70,7 @@ fn a_map_goes_from_one_cluster_to_another() {
 }
 
 #[test]
-fn a_file_with_a_mistake_changes_nothing() {
+fn importing_a_file_with_an_invalid_line_changes_nothing() {
     let node = Alone::start(&[]);
     let file = node.dir.path().join("map.jsonl");
     let good = "{\"key\":\"a\",\"value\":\"x\"}";
@@ -93,7 +93,7 @@ fn a_file_with_a_mistake_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_backup_has_what_was_acknowledged_and_notices_damage() {
+async fn a_backup_has_every_acknowledged_write_and_damage_to_it_is_detected() {
     let cluster = Cluster::start(&[]).await;
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     let (file, authority, operator) = (path("map.backup"), path("authority"), path("operator"));
@@ -129,7 +129,7 @@ async fn a_backup_has_what_was_acknowledged_and_notices_damage() {
 
 /// No member is asked to hold its map for a file that cannot be written.
 #[test]
-fn a_backup_looks_at_its_file_first() {
+fn backup_checks_its_output_path_before_it_contacts_a_server() {
     let dir = tempfile::tempdir().unwrap();
     let nobody = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let servers = nobody.local_addr().unwrap().to_string();
@@ -143,7 +143,7 @@ fn a_backup_looks_at_its_file_first() {
 
 /// Standard error is no terminal here, as under a process manager.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_takes_long_says_how_far_it_is() {
+async fn long_imports_exports_and_backups_report_progress() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     let slowly = |args: &[&str]| {
@@ -177,7 +177,7 @@ async fn what_takes_long_says_how_far_it_is() {
 }
 
 #[test]
-fn insert_comes_after_imported_keys_and_versions_do_not_fall() {
+fn inserted_keys_sort_after_imported_keys_and_versions_do_not_decrease() {
     let node = Alone::start(&[]);
     let file = |name: &str, lines: &[serde_json::Value]| {
         let path = node.dir.path().join(name);

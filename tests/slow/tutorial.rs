@@ -49,7 +49,7 @@ fn script() -> String {
 }
 
 #[test]
-fn the_commands_of_the_tutorial_do_what_it_says() {
+fn the_commands_of_the_tutorial_give_the_documented_output() {
     let (dir, script) = (tempfile::tempdir().unwrap(), script());
     assert!(script.contains("kill -9 $node") && script.matches("grep -qF").count() >= 2, "{script}");
     // On a hang, `timeout` ends the script together with its servers.

@@ -125,7 +125,7 @@ mod tests {
     use crate::rules::tests::{green, red};
 
     #[test]
-    fn planted_violations_are_found() {
+    fn the_absence_rules_detect_planted_violations() {
         for code in [
             "fn f() { connecting.into_0rtt() }",
             "tls.max_early_data_size = u32::MAX;",

@@ -40,7 +40,7 @@ mod tests {
     use crate::rules::tests::{green, red};
 
     #[test]
-    fn planted_clocks_are_found() {
+    fn the_clock_rule_detects_planted_clock_reads() {
         for code in [
             "use std::time::Instant;",
             "fn f() { thread::sleep(SECOND) }",

@@ -96,7 +96,7 @@ mod tests {
     }
 
     #[test]
-    fn tests_are_told_from_other_functions() {
+    fn the_fault_catalogue_check_tells_tests_from_other_functions() {
         for (test, there) in [
             ("a.rs::one", true),
             ("a.rs::two", true),
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_rows_are_found() {
+    fn the_fault_catalogue_check_detects_planted_bad_rows() {
         let good = "| P1 | Words | `a.rs::one`, `a.rs` | automated |";
         assert_eq!(rows(good), [Row { case: "P1", tests: vec!["a.rs::one", "a.rs"], status: "automated" }]);
         assert_eq!(rows("| case | what must hold | tests | status |\n|---|---|---|---|\ntext"), []);

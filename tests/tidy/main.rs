@@ -79,7 +79,7 @@ fn none(violations: Vec<String>) {
 }
 
 #[test]
-fn imports_follow_the_arrows() {
+fn imports_follow_the_allowed_dependencies() {
     holds(rules::arrows);
 }
 
@@ -102,19 +102,19 @@ fn core_and_map_have_no_clock_file_thread_or_randomness() {
 }
 
 #[test]
-fn packages_stay_behind_their_fences() {
+fn restricted_packages_are_used_only_in_their_allowed_files() {
     holds(rules::fences);
     let manifests = files().into_iter().filter(|(path, _)| path.ends_with("Cargo.toml"));
     none(manifests.flat_map(|(path, content)| rules::manifest(&path, &content)).collect());
 }
 
 #[test]
-fn temporary_files_get_their_names_in_one_place() {
+fn temporary_files_are_persisted_in_one_file_only() {
     holds(rules::naming);
 }
 
 #[test]
-fn the_library_speaks_of_no_flag_and_the_command_knows_the_flag_for_each_option() {
+fn library_messages_name_no_cli_flag_and_the_cli_maps_each_option_to_a_flag() {
     holds(messages::flags);
     holds(messages::majorities);
     let wording = sources().iter().find(|source| source.path == messages::WORDING).expect("it is there");
@@ -122,17 +122,17 @@ fn the_library_speaks_of_no_flag_and_the_command_knows_the_flag_for_each_option(
 }
 
 #[test]
-fn nothing_is_said_before_the_handshake() {
+fn no_code_enables_tls_early_data() {
     holds(absent::early_data);
 }
 
 #[test]
-fn nothing_is_written_through_a_mapping() {
+fn no_code_writes_through_a_memory_mapping() {
     holds(absent::writable_maps);
 }
 
 #[test]
-fn nothing_asks_for_the_date() {
+fn no_code_reads_the_calendar_date_outside_the_allowed_files() {
     holds(absent::dates);
 }
 
@@ -156,7 +156,7 @@ fn a_unit_test_builds_no_package_that_depends_on_its_library() {
 }
 
 #[test]
-fn no_path_comes_from_the_network() {
+fn no_file_path_is_built_from_network_input() {
     holds(absent::paths);
 }
 
@@ -169,19 +169,19 @@ fn nothing_from_the_network_is_decompressed() {
 }
 
 #[test]
-fn nothing_is_unsafe_unfinished_or_ignored() {
+fn no_code_is_unsafe_unfinished_or_an_ignored_test() {
     holds(rules::words);
 }
 
 #[test]
-fn texts_are_short_and_finished() {
+fn text_files_are_within_the_line_limit_and_have_no_leftover_markers() {
     none(files().iter().flat_map(|(path, content)| rules::text(path, content)).collect());
 }
 
 /// `tests/reintroduced` puts known bugs into a copy of the sources. Who changes a line that one of them needs
 /// hears of it here.
 #[test]
-fn known_bugs_fit_the_code() {
+fn the_patch_of_reintroduced_bugs_applies_to_the_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut git = std::process::Command::new("git");
     git.current_dir(root).args(["apply", "--check", "-C1", "tests/reintroduced/switches.patch"]);
@@ -191,7 +191,7 @@ fn known_bugs_fit_the_code() {
 }
 
 #[test]
-fn the_catalogue_of_faults_names_tests_that_are_there() {
+fn the_fault_catalogue_names_only_existing_tests() {
     let files = files();
     let text =
         |wanted: &str| files.iter().find(|(path, _)| path == wanted).map(|(_, content)| content.clone());
@@ -200,7 +200,7 @@ fn the_catalogue_of_faults_names_tests_that_are_there() {
 }
 
 #[test]
-fn what_the_pages_name_is_there() {
+fn paths_and_identifiers_named_in_the_docs_exist() {
     let files = files();
     let page = |wanted: &str| &files.iter().find(|(path, _)| path == wanted).expect("a page").1;
     none(pages::links(&files));
@@ -212,14 +212,14 @@ fn what_the_pages_name_is_there() {
 }
 
 #[test]
-fn every_suite_runs_in_a_tier() {
+fn every_suite_runs_in_a_ci_tier() {
     none(tiers::left_out(&files()));
     none(tiers::scripts_left_out(&files()));
 }
 
 /// A released version keeps its number for good, so the manifest has the one that the changelog is still adding to.
 #[test]
-fn one_version_names_one_program() {
+fn the_package_version_matches_the_unreleased_changelog_entry_and_the_readme() {
     let version = env!("CARGO_PKG_VERSION");
     let mut headings =
         include_str!("../../CHANGELOG.md").lines().filter_map(|line| line.strip_prefix("## ["));

@@ -90,7 +90,7 @@ mod tests {
     use crate::rules::tests::{green, red};
 
     #[test]
-    fn planted_messages_are_found() {
+    fn the_message_rule_detects_planted_cli_flags_in_library_messages() {
         for code in ["\"start it with --join\"", "#[error(\"see `raftmap \\\n   restore`\")] struct E;"] {
             red(flags, "storage/src/error.rs", code);
             green(flags, "src/cli/exit.rs", code);

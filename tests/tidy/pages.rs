@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_links_are_found() {
+    fn the_docs_check_detects_planted_broken_links() {
         let page = "[a](b.md#what-is-it) [c](../x/) [d](https://e.org/f)\n```\n[g](h)\n```\n";
         let pages = files(&[("docs/a.md", page), ("docs/b.md", "## What *is* it?"), ("x/y.rs", "")]);
         assert_eq!(links(&pages), Vec::<String>::new());
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_names_are_found() {
+    fn the_docs_check_detects_planted_unknown_identifiers() {
         let code = ("src/raft/log.rs", "struct Log; fn append() {}");
         let good = "`src/raft/log.rs` `raft/log` `Log::append` `raft::log` `Log` `cargo test a/b` `target/x` `UPDATE`";
         assert_eq!(names(&files(&[code, ("ARCHITECTURE.md", good)])), Vec::<String>::new());
@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_folders_are_found() {
+    fn the_docs_check_detects_planted_undocumented_folders() {
         let there = files(&[("src/raft/mod.rs", ""), ("net/src/lib.rs", ""), (".ci/run", "")]);
         let page = "| `src/` | a |\n| `src/raft/` | b |\n| `net/` | c |\n";
         assert_eq!(folders(&there, page), Vec::<String>::new());
@@ -237,14 +237,14 @@ mod tests {
     }
 
     #[test]
-    fn planted_suites_are_found() {
+    fn the_docs_check_detects_planted_undocumented_suites() {
         let there = files(&[("tests/bounds.rs", ""), ("tests/cli/main.rs", ""), ("tests/FAULTS.md", "")]);
         assert_eq!(suites(&there, "| `bounds` | a |\n| `cli`, `sim` | b |"), Vec::<String>::new());
         assert_eq!(suites(&there, "| `bounds` | a |\n| bounds and cli").len(), 1);
     }
 
     #[test]
-    fn planted_examples_are_found() {
+    fn the_docs_check_detects_planted_untested_examples() {
         let tests = ("src/lib.rs", "include_str!(\"../docs/a.md\")");
         let page = |path| files(&[tests, (path, "```rust\nfn main() {}\n```")]);
         assert_eq!(examples(&page("docs/a.md")), Vec::<String>::new());
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn planted_quotes_are_found() {
+    fn the_docs_check_detects_planted_quotes_that_the_code_lacks() {
         let code = ("src/a.rs", "\"node {id} is in use \\\n        by process {pid}\"");
         let page = "| it says | do |\n| `node 3 is in use by process N`, `… is in use …` | stop it: `kill` |";
         assert_eq!(quotes(&files(&[code]), page), Vec::<String>::new());

@@ -18,7 +18,7 @@ fn pure(source: &Source) -> Vec<String> {
 }
 
 #[test]
-fn planted_imports_are_found() {
+fn the_import_rule_detects_planted_forbidden_imports() {
     for code in [
         "use crate::kv::Command;",
         "use super::kv;",
@@ -69,7 +69,7 @@ fn planted_imports_are_found() {
 }
 
 #[test]
-fn planted_imports_past_the_public_api_are_found() {
+fn the_import_rule_detects_planted_imports_past_the_public_api() {
     for file in ["src/mapreduce/store.rs", "src/redis/store.rs", "src/typed/key.rs", "src/http/page.rs"] {
         for code in [
             "use crate::clerk::Clerk;",
@@ -95,7 +95,7 @@ fn planted_imports_past_the_public_api_are_found() {
 }
 
 #[test]
-fn planted_impurities_are_found() {
+fn the_purity_rule_detects_planted_io_and_clocks() {
     for code in [
         "use std::time::Instant;",
         "use std::{time::{Duration, SystemTime}};",
@@ -131,7 +131,7 @@ fn planted_impurities_are_found() {
 }
 
 #[test]
-fn planted_climbers_are_found() {
+fn the_package_rule_detects_planted_uses_of_restricted_packages() {
     red(fences, "src/wire/mod.rs", "fn f() { bincode::serde::encode(x) }");
     red(fences, "src/node/io/peers/mod.rs", "use quinn::Connection;");
     red(fences, "src/node/io/peers/mod.rs", "use {std::fmt, quinn as q};");
@@ -149,7 +149,7 @@ fn planted_climbers_are_found() {
 }
 
 #[test]
-fn planted_words_are_found() {
+fn the_keyword_rule_detects_planted_unsafe_todo_and_ignore() {
     for code in [
         "fn f() { unsafe { g() } }",
         "unsafe impl Send for X {}",
@@ -173,7 +173,7 @@ fn planted_words_are_found() {
 }
 
 #[test]
-fn planted_text_is_found() {
+fn the_text_rule_detects_planted_markers_and_overlong_files() {
     for word in FORBIDDEN_TEXT {
         assert_eq!(text("a.md", &format!("one\ntwo {word} three")).len(), 1, "{word}");
     }
@@ -182,7 +182,7 @@ fn planted_text_is_found() {
 }
 
 #[test]
-fn manifests_are_read() {
+fn dependency_names_are_parsed_from_a_manifest() {
     let names = packages(
         "[package]\nname = \"x\"\n[dependencies]\na-b = \"1\"\n# c = 1\n[dev-dependencies]\nd.workspace = true\n[x]\ne = 1",
     );

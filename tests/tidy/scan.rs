@@ -264,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn imports_are_taken_apart() {
+    fn nested_imports_are_expanded_to_full_paths() {
         check("use x;", &["x"]);
         check("use ::x::y as z;", &["x::y"]);
         check("pub(crate) use x::{y::{self, Z}, w as _, *};", &["x::y", "x::y::Z", "x::w", "x::*"]);
@@ -300,7 +300,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_code_is_passed_over_and_what_follows_is_not() {
+    fn the_scanner_skips_comments_and_strings_and_resumes_after_them() {
         check("// a::b\n/* c::d /* e::f */ g::h */ x::y", &["x::y"]);
         check("/// a::b\n//! c::d\nx::y", &["x::y"]);
         check(r##"let s = "a::b c"; let t = r#"d::e " f"#; x::y"##, &["x::y"]);
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_modules() {
+    fn a_file_path_maps_to_its_module_path() {
         assert_eq!(home("src/lib.rs", "src"), "crate");
         assert_eq!(home("src/node/mod.rs", "src"), "crate::node");
         assert_eq!(home("storage/src/wal/chore.rs", "storage/src"), "crate::wal::chore");

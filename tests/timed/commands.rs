@@ -24,7 +24,7 @@ fn within<T>(seconds: u64, work: impl FnOnce() -> T) -> T {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn without_an_answer_a_command_ends_soon_after_its_timeout() {
+async fn a_command_without_a_response_ends_soon_after_its_timeout() {
     let cluster = Cluster::start(&[]).await;
     let leader = cluster.leader().await;
     (1..=3).filter(|id| *id != leader).for_each(|id| cluster.signal(id, "STOP"));
@@ -59,7 +59,7 @@ async fn a_directory_in_use_is_refused_soon() {
 }
 
 #[test]
-fn a_node_stops_in_two_seconds_if_its_log_is_blocked_or_closed() {
+fn a_node_stops_in_two_seconds_if_its_stderr_is_blocked_or_closed() {
     for is_closed in [false, true] {
         let (cluster, (mut stderr, reader)) = (Cluster::prepare(1, &[]), UnixStream::pair().unwrap());
         stderr.set_nonblocking(true).unwrap();
@@ -75,7 +75,7 @@ fn a_node_stops_in_two_seconds_if_its_log_is_blocked_or_closed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_time_that_a_reader_takes_is_no_part_of_the_timeout() {
+async fn time_blocked_on_a_slow_stdout_reader_does_not_count_towards_the_timeout() {
     let mut cluster = Cluster::prepare(1, &[]);
     cluster.spawn_all().await;
     cluster.clerk().put_many((0..1_200).map(|key| (key.to_string(), [b'v'; 512]))).await.unwrap();
@@ -87,7 +87,7 @@ async fn the_time_that_a_reader_takes_is_no_part_of_the_timeout() {
 
 /// However many clients ask, and hang up without the response.
 #[test]
-fn the_http_listener_asks_its_node_a_few_times_a_second() {
+fn the_http_listener_polls_its_node_only_a_few_times_a_second() {
     let node = Alone::start(&["--http", "127.0.0.1:0"]);
     let address = node.node.says("serves its status at http://");
     node.node.says("is ready");

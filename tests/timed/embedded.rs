@@ -31,7 +31,7 @@ fn a_blocking_map_renews_its_leases_between_calls() {
 /// A majority is gone for longer than the lease: the holder cannot know, and says so in time. Nothing has expired when the
 /// others are back. etcd#5571: a holder that waits to be told.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_outage_ends_no_life_and_a_holder_does_not_rely_on_it() {
+async fn a_quorum_outage_expires_no_ttl_and_a_lock_holder_reports_the_loss_in_time() {
     let (mut nodes, ttl) = (Nodes::start(3).await, Duration::from_secs(6));
     let map = Clerk::clone(&nodes[1]);
     let lock = map.lease(ttl).await.unwrap().lock("job").await.unwrap();
@@ -91,7 +91,7 @@ async fn dials_of_a_silent_address_back_off() {
 
 /// A crashed or dropped node can only release its port while the next start waits.
 #[tokio::test]
-async fn a_restart_on_a_runtime_of_one_thread_does_not_wait_for_the_port() {
+async fn a_restart_on_a_single_threaded_runtime_does_not_wait_for_the_port() {
     let nodes = Nodes::prepare(1);
     let mut quickest = [Duration::MAX; 3];
     for life in 0..12 {
@@ -110,7 +110,7 @@ async fn a_restart_on_a_runtime_of_one_thread_does_not_wait_for_the_port() {
 }
 
 #[tokio::test]
-async fn clerks_that_start_at_once_share_their_handshakes() {
+async fn clients_that_start_concurrently_share_their_handshakes() {
     let (nodes, mut calls) = (Nodes::start(1).await, JoinSet::new());
     for _ in 0..16 {
         let clerk = nodes.clerk();

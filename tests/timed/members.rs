@@ -23,7 +23,7 @@ async fn a_second_machine_under_one_id_causes_no_election() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_that_others_can_reach_serves_once_it_has_started() {
+async fn a_single_node_on_a_reachable_address_serves_as_soon_as_it_has_started() {
     let mut nodes = Nodes::prepare(1);
     let (authority, identity) = (nodes.dir.path().join("authority"), nodes.dir.path().join("identity"));
     raftmap::net::new_cluster(&authority).unwrap();
@@ -38,7 +38,7 @@ async fn a_node_alone_that_others_can_reach_serves_once_it_has_started() {
 
 /// Its command line names no other node, so the others have three seconds to reach it before it bootstraps.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
+async fn a_wiped_founding_node_is_rebuilt_by_the_members_that_joined_it() {
     let mut cluster = Cluster::prepare(3, &SHORT_WAITS);
     cluster.founders = vec![1];
     let line = ["--advertise", &format!("localhost:{}", cluster.addresses[&1].port())];
@@ -56,7 +56,7 @@ async fn a_node_that_began_alone_is_filled_by_those_who_joined_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn init_says_at_its_timeout_what_it_waits_for() {
+async fn init_reports_the_reason_for_its_wait_when_it_times_out() {
     let mut cluster = Cluster::joining(3);
     let _gate = Gate::before(&mut cluster, 3).await;
     cluster.spawn_each(&[1, 2]);
@@ -70,7 +70,7 @@ async fn init_says_at_its_timeout_what_it_waits_for() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transfer_to_a_silent_voter_says_at_its_timeout_what_it_waits_for() {
+async fn a_leadership_transfer_to_a_silent_voter_reports_the_reason_when_it_times_out() {
     let mut cluster = Cluster::by_peers().await;
     cluster.kill(3);
     cluster.addresses.remove(&3);

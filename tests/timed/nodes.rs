@@ -76,7 +76,7 @@ async fn without_a_majority_calls_end_at_their_deadline_and_a_node_stops_promptl
 
 /// The course's test on real processes. A leader that commits only by heartbeats takes a second for each operation here.
 #[tokio::test(flavor = "multi_thread")]
-async fn speed_3a() {
+async fn speed_3a_writes_commit_faster_than_the_heartbeat_interval() {
     let cluster =
         Cluster::start(&["--heartbeat", "1s", "--election-min", "4s", "--election-max", "5s"]).await;
     let clerk = cluster.clerk();
@@ -89,7 +89,7 @@ async fn speed_3a() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_alone_goes_on_where_each_sync_takes_longer_than_an_election_timeout() {
+async fn a_single_node_serves_when_each_sync_takes_longer_than_an_election_timeout() {
     // In a cluster such a disk would be as bad as a stuck one: each sync takes ten election timeouts.
     let timing = Timing { heartbeat: millis(10), election_min: millis(40), election_max: millis(80) };
     let nodes = nodes_on(&Slow { log: millis(400), ..Slow::default() }, 1, 1 << 20, timing).await;
@@ -102,7 +102,7 @@ async fn a_node_alone_goes_on_where_each_sync_takes_longer_than_an_election_time
 
 /// A segment of 16 MiB is filled in a few syncs, and made in 17, which take longer than an election timeout.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_stays_one_while_its_log_waits_for_the_next_file() {
+async fn a_leader_keeps_leading_while_its_log_waits_for_the_next_segment() {
     let fs = Slow { log: millis(5), temp: millis(300), ..Slow::default() };
     let timing = Timing { election_min: millis(1_500), election_max: millis(3_000), ..TIMING };
     let nodes = nodes_on(&fs, 2, 64 << 20, timing).await;
@@ -112,7 +112,7 @@ async fn a_leader_stays_one_while_its_log_waits_for_the_next_file() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_elects_a_leader_and_keeps_it_where_each_sync_takes_longer_than_an_election_timeout() {
+async fn a_cluster_elects_and_keeps_a_leader_when_each_sync_takes_longer_than_an_election_timeout() {
     let nodes = nodes_on(&Slow { log: millis(300), ..Slow::default() }, 3, 1 << 20, Timing::default()).await;
     nodes[1].put("key", "0").await.unwrap();
     let before = term(&nodes).await;

@@ -31,7 +31,7 @@ async fn a_leader_under_load_and_a_node_without_a_quorum_stop_in_time() {
 
 /// A pipe without a writer, in a file's place, is a disk that takes for ever to read.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_still_reads_its_disk_stops_in_time() {
+async fn a_node_stops_in_time_during_recovery() {
     let mut cluster = Cluster::prepare(1, &[]);
     let dir = cluster.node_dir(1);
     cluster.spawn_all().await;

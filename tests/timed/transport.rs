@@ -79,7 +79,7 @@ fn a_client_notices_a_restarted_node_within_a_second() {
 }
 
 #[test]
-fn a_silent_peer_is_given_up_within_seconds() {
+fn a_silent_peer_is_disconnected_within_seconds() {
     let (authority, home, doomed) = (Authority::new().unwrap(), runtime(), runtime());
     let two = usual(node(&authority, 2), free_address(), &[]).start(&doomed);
     let one = usual(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&home);
@@ -90,7 +90,7 @@ fn a_silent_peer_is_given_up_within_seconds() {
 
 /// Signs of life and their answers, and nothing else.
 #[test]
-fn a_quiet_link_lives_on_and_costs_few_datagrams() {
+fn an_idle_link_stays_open_and_costs_few_datagrams() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
     let relay = runtime.block_on(Relay::bind(any_port(), two.addr, 7)).unwrap();
@@ -143,7 +143,7 @@ fn two_processes_of_one_node_replace_each_other_at_once_and_then_slow_down() {
 }
 
 #[test]
-fn the_larger_id_dials_after_a_second() {
+fn the_node_with_the_larger_id_dials_after_a_second() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let one = usual(node(&authority, 1), free_address(), &[(2, free_address())]).start(&runtime);
     let two = usual(node(&authority, 2), free_address(), &[]).start(&runtime);
@@ -201,7 +201,7 @@ fn silent_clients_are_closed_within_seconds() {
 }
 
 #[test]
-fn a_slow_request_that_goes_on_is_answered() {
+fn a_slow_request_that_keeps_making_progress_is_answered() {
     let world = World::new(|plan| {
         plan.limits.request_patience = Duration::from_millis(500);
         plan.limits.request_pace = 1_000;
@@ -223,7 +223,7 @@ fn a_slow_request_that_goes_on_is_answered() {
 
 /// A large request gets a window of its length: 64 KiB a round trip would take half as long again as it has.
 #[test]
-fn a_large_request_crosses_a_long_road_in_time() {
+fn a_large_request_crosses_a_high_latency_link_in_time() {
     let world = World::new(|plan| {
         plan.limits.request_patience = Duration::from_secs(4);
         plan.limits.request_pace = plan.limits.request_frame;
@@ -250,7 +250,7 @@ fn a_large_request_crosses_a_long_road_in_time() {
 
 /// At 64 KiB a round trip, each direction would take more than twelve seconds.
 #[test]
-fn many_small_requests_and_their_replies_cross_a_long_road_in_time() {
+fn many_small_requests_and_their_replies_cross_a_high_latency_link_in_time() {
     let world = World::new(|_| {});
     let requests = frame(REQUEST, &[b'x'; 4_096]).repeat(1_024);
     let asked = [frame(HELLO, b"hi"), requests].concat();
@@ -271,7 +271,7 @@ fn many_small_requests_and_their_replies_cross_a_long_road_in_time() {
 }
 
 #[tokio::test]
-async fn the_relay_delays_a_datagram_by_no_less_than_it_is_told() {
+async fn the_relay_delays_a_datagram_by_at_least_the_configured_delay() {
     let (socket, delay) = (tokio::net::UdpSocket::bind(any_port()).await.unwrap(), Duration::from_millis(50));
     let relay = Relay::bind(any_port(), socket.local_addr().unwrap(), 7).await.unwrap();
     relay.set_there(Weather { delay, ..Weather::default() });
@@ -339,7 +339,7 @@ fn heartbeat(one: &Running, two: &Running) -> Duration {
 }
 
 #[test]
-fn a_stuck_receiver_ends_the_transfer_within_seconds() {
+fn a_stuck_receiver_ends_the_snapshot_transfer_within_seconds() {
     let runtime = runtime();
     let (one, _two) = Disk { chunk: Duration::from_millis(2_500), ..Disk::default() }.pair(&runtime, STALL);
     takes((0, 5_000), || send_snapshot(&one, 20_000_000).recv_timeout(DEADLINE).unwrap()).unwrap_err();
@@ -347,14 +347,14 @@ fn a_stuck_receiver_ends_the_transfer_within_seconds() {
 
 /// In `wire` only the sender has a short timeout.
 #[test]
-fn a_receiver_waits_for_its_verdict_longer_than_for_a_piece() {
+fn a_snapshot_receiver_allows_more_time_for_verification_than_for_a_chunk() {
     let runtime = runtime();
     let (one, _two) = Disk { verdict: 2 * STALL, ..Disk::default() }.pair(&runtime, STALL);
     assert_eq!(send_snapshot(&one, 1_000).recv_timeout(DEADLINE).unwrap(), Ok(()));
 }
 
 #[test]
-fn urgent_frames_pass_a_snapshot_and_a_full_log() {
+fn urgent_frames_overtake_a_snapshot_and_a_full_queue_of_log_frames() {
     let (runtime, disk, length) = (runtime(), Disk::default(), 100_000_000);
     let (one, two) = disk.pair(&runtime, STALL);
     let end = send_snapshot(&one, length);
@@ -371,7 +371,7 @@ fn urgent_frames_pass_a_snapshot_and_a_full_log() {
 }
 
 #[test]
-fn urgent_frames_pass_a_snapshot_on_a_slow_link() {
+fn urgent_frames_overtake_a_snapshot_on_a_slow_link() {
     let (runtime, authority, disk, length) =
         (runtime(), Authority::new().unwrap(), Disk::default(), 40_000_000);
     let two =
@@ -392,7 +392,7 @@ fn urgent_frames_pass_a_snapshot_on_a_slow_link() {
 
 /// The receiver's disk is the narrowest place here, so that the log, which does not pass it, shows whose pace it keeps.
 #[test]
-fn the_log_behind_a_long_snapshot_keeps_its_pace() {
+fn log_frames_keep_their_throughput_during_a_long_snapshot_transfer() {
     let runtime = runtime();
     // 5 MiB a second at most.
     let (one, two) = Disk { chunk: Duration::from_millis(50), ..Disk::default() }.pair(&runtime, NEVER);

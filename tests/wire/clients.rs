@@ -24,7 +24,7 @@ fn refusal(connect: impl Fn() -> ConnectError) -> String {
 }
 
 #[test]
-fn requests_are_answered_and_the_certificate_says_who_asks() {
+fn requests_are_answered_and_the_certificate_identifies_the_client() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
     let server = alone(&runtime, &authority, patient());
@@ -52,7 +52,7 @@ fn many_requests_are_in_flight_at_once() {
 }
 
 #[test]
-fn closing_is_heard_on_both_sides() {
+fn both_sides_notice_a_closed_connection() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
     let server = alone(&runtime, &authority, Limits { clients: 1, ..patient() });
@@ -75,7 +75,7 @@ fn closing_is_heard_on_both_sides() {
 }
 
 #[test]
-fn a_refused_hello_is_told_in_words() {
+fn a_refused_hello_gives_the_client_the_reason() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
     let server = alone(&runtime, &authority, patient());
@@ -89,7 +89,7 @@ fn a_refused_hello_is_told_in_words() {
 }
 
 #[test]
-fn a_request_too_large_or_too_many_is_busy() {
+fn oversized_and_excess_requests_are_refused_as_busy() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
     let server = alone(&runtime, &authority, patient());
@@ -139,7 +139,7 @@ fn a_restarted_node_is_noticed_by_its_clients() {
 
 /// Most often a port that was published, or let through, for TCP alone.
 #[test]
-fn silence_is_said_to_be_udp_s() {
+fn the_error_for_a_silent_server_mentions_udp() {
     let (runtime, authority, short) = (runtime(), Authority::new().unwrap(), Duration::from_millis(200));
     let silent = std::net::UdpSocket::bind(any_port()).unwrap();
     // Either the call's timeout or the idle timeout ends the wait.

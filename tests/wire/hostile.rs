@@ -22,7 +22,7 @@ use crate::world::World;
 const SHORT: Duration = Duration::from_millis(300);
 
 #[test]
-fn no_certificate_no_connection() {
+fn a_connection_without_a_certificate_is_refused() {
     let world = World::new(|_| {});
     for alpn in [PEER, CLIENT] {
         let end = world.refused(None, alpn);
@@ -54,7 +54,7 @@ fn an_unknown_protocol_is_refused() {
 }
 
 #[test]
-fn a_client_is_no_peer_and_a_node_may_be_a_client() {
+fn a_client_certificate_cannot_connect_as_a_peer_but_a_node_certificate_can_as_a_client() {
     let world = World::new(|_| {});
     let end = world.refused(world.shown("eve"), PEER);
     assert!(says(&end, "client/eve, a node is needed"), "{end}");
@@ -63,7 +63,7 @@ fn a_client_is_no_peer_and_a_node_may_be_a_client() {
 }
 
 #[test]
-fn a_nodes_double_is_refused() {
+fn a_peer_with_the_id_of_the_dialled_node_is_refused() {
     let world = World::new(|_| {});
     let end = world.refused(world.shown("n2"), PEER);
     assert!(says(&end, "node 2 must not dial node 2"), "{end}");
@@ -107,7 +107,7 @@ fn malformed_frames_close_the_connection_and_are_counted() {
 }
 
 #[test]
-fn a_malformed_frame_from_a_peer_costs_it_the_connection() {
+fn a_malformed_frame_from_a_peer_closes_the_connection() {
     let world = World::new(|_| {});
     let connection = world.knock("n1", PEER);
     let mut bad = frame(KIND, b"vote");
@@ -121,7 +121,7 @@ fn a_malformed_frame_from_a_peer_costs_it_the_connection() {
 }
 
 #[test]
-fn a_frame_without_sense_costs_a_peer_the_connection() {
+fn a_frame_that_the_handler_rejects_closes_the_peer_connection() {
     let world = World::new(|_| {});
     let connection = world.knock("n1", PEER);
     let frames = [frame(HELLO, b"hi"), frame(HELLO, b""), frame(KIND, b"nonsense"), frame(KIND, b"unheard")];
@@ -134,7 +134,7 @@ fn a_frame_without_sense_costs_a_peer_the_connection() {
 }
 
 #[test]
-fn whoever_says_nothing_is_closed_and_leaves_its_place() {
+fn a_connection_without_a_hello_is_closed_and_frees_its_handshake_slot() {
     let world =
         World::new(|plan| (plan.limits.handshakes, plan.limits.handshake) = (1, Limits::default().handshake));
     let connect = async || world.dial(world.shown("eve"), CLIENT).await;
@@ -145,7 +145,7 @@ fn whoever_says_nothing_is_closed_and_leaves_its_place() {
 }
 
 #[test]
-fn over_the_bound_of_handshakes_one_waits_and_then_comes_in() {
+fn a_connection_over_the_handshake_limit_waits_for_a_free_slot() {
     let world = World::new(|plan| plan.limits.handshakes = 1);
     let silent = world.knock("eve", CLIENT);
     let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
@@ -161,7 +161,7 @@ fn over_the_bound_of_handshakes_one_waits_and_then_comes_in() {
 }
 
 #[test]
-fn half_a_hello_and_a_dribbled_one_are_closed() {
+fn a_partial_or_trickled_hello_closes_the_connection() {
     let world = World::new(|plan| plan.limits.handshake = Limits::default().handshake);
     let half = async |connection: &Connection| {
         let (mut send, _recv) = connection.open_bi().await.ok()?;
@@ -190,7 +190,7 @@ fn a_slow_reader_of_replies_is_closed_and_others_are_not() {
 }
 
 #[test]
-fn a_client_has_one_stream_and_a_peer_a_few() {
+fn a_client_may_open_one_stream_and_a_peer_only_a_few() {
     let world = World::new(|_| {});
     let client = world.knock("eve", CLIENT);
     world.say(&client, &frame(HELLO, b"hi"));
@@ -213,7 +213,7 @@ fn a_client_has_one_stream_and_a_peer_a_few() {
 }
 
 #[test]
-fn a_request_that_was_begun_must_go_on() {
+fn a_request_that_stalls_midway_closes_the_connection() {
     // At this pace the whole request may take 50 minutes, so only the silence ends it.
     let world = World::new(|plan| (plan.limits.request_patience, plan.limits.request_pace) = (SHORT, 1));
     let request = frame(REQUEST, &[b'x'; 3_000]);
@@ -244,7 +244,7 @@ async fn taken(send: &mut SendStream, bytes: &[u8], least: usize) -> usize {
 /// A window that was given to one large request is no room for the next, which waits for its own with little
 /// on the way.
 #[test]
-fn a_large_request_leaves_no_window_behind() {
+fn a_large_request_does_not_leave_the_receive_window_enlarged() {
     let world = World::new(|plan| {
         plan.limits.large_requests = plan.limits.request_frame + frame(REQUEST, b"").len();
         // No credit is left for a lasting window.
@@ -277,7 +277,7 @@ fn a_large_request_leaves_no_window_behind() {
 
 /// A byte now and then is not enough, though it is never silent for long.
 #[test]
-fn a_dribbled_request_costs_the_connection() {
+fn a_trickled_request_closes_the_connection() {
     let world = World::new(|plan| {
         plan.limits.request_patience = Duration::from_millis(500);
         plan.limits.request_pace = 10_000;
@@ -301,7 +301,7 @@ fn a_dribbled_request_costs_the_connection() {
 }
 
 #[test]
-fn a_certificate_counts_whatever_a_clock_says() {
+fn a_certificate_is_accepted_outside_its_validity_period() {
     let world = World::new(|_| {});
     let cluster = Identity::load(&world.dir.path().join("n1")).unwrap().cluster();
     let dated = |from, to| {

@@ -16,7 +16,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 #[test]
-fn files_are_made_once_with_closed_keys_and_read_back() {
+fn identity_files_are_created_once_with_private_keys_and_load_again() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let cluster = new_cluster(&at("ca")).unwrap();
@@ -44,7 +44,7 @@ fn files_are_made_once_with_closed_keys_and_read_back() {
 }
 
 #[test]
-fn an_open_key_a_foreign_key_and_damage_are_refused_in_words() {
+fn a_world_readable_foreign_or_damaged_key_is_refused_with_a_message() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     new_cluster(&at("ca")).unwrap();
@@ -68,7 +68,7 @@ fn an_open_key_a_foreign_key_and_damage_are_refused_in_words() {
 }
 
 #[test]
-fn only_what_fits_a_running_node_takes_the_place_of_its_identity() {
+fn a_renewed_identity_must_match_the_cluster_and_id_of_the_running_node() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let (home, foreign) = (Authority::new().unwrap(), Authority::new().unwrap());
@@ -129,7 +129,7 @@ fn keys_stay_out_of_debug_output() {
 }
 
 #[test]
-fn away_from_loopback_an_identity_is_needed_and_it_must_be_the_right_one() {
+fn an_address_beyond_loopback_requires_the_matching_identity() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let far = "192.0.2.1:7001".parse().unwrap();
@@ -236,7 +236,7 @@ fn never_connects(home: &Authority, caller: Identity, expected: u64) -> Stats {
 }
 
 #[test]
-fn another_authority_is_refused() {
+fn a_peer_of_another_certificate_authority_is_refused() {
     never_connects(&Authority::new().unwrap(), node(&Authority::new().unwrap(), 1), 2);
 }
 
@@ -247,13 +247,13 @@ fn another_cluster_under_the_same_authority_is_refused() {
 }
 
 #[test]
-fn another_node_than_the_one_dialled_is_refused() {
+fn a_node_with_another_id_than_the_dialled_id_is_refused() {
     let home = Authority::new().unwrap();
     assert!(never_connects(&home, node(&home, 1), 3).refused > 0);
 }
 
 #[test]
-fn strangers_are_no_clients() {
+fn a_client_of_another_authority_or_cluster_is_refused() {
     let runtime = runtime();
     let (home, foreign) = (Authority::new().unwrap(), Authority::new().unwrap());
     let server = Plan::new(node(&home, 1), any_port(), &[]).start(&runtime);
@@ -270,7 +270,7 @@ fn strangers_are_no_clients() {
 }
 
 #[test]
-fn files_as_other_tools_save_them_are_read_or_refused_with_the_cause() {
+fn pem_files_from_other_tools_are_loaded_or_refused_with_the_cause() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let read = |name: &str| fs::read_to_string(at(name)).unwrap();
@@ -311,7 +311,7 @@ fn files_as_other_tools_save_them_are_read_or_refused_with_the_cause() {
 }
 
 #[test]
-fn a_node_starts_only_with_a_chain_that_others_accept() {
+fn a_node_starts_only_with_a_certificate_chain_that_its_peers_accept() {
     let dir = tempfile::tempdir().unwrap();
     let new_key = || rcgen::KeyPair::generate().unwrap();
     let authority = |name: &str| {
@@ -348,7 +348,7 @@ fn a_node_starts_only_with_a_chain_that_others_accept() {
 }
 
 #[test]
-fn only_a_member_holds_up_the_end_of_an_authority() {
+fn only_a_member_with_an_old_certificate_blocks_dropping_the_old_authority() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     let issue = |id: u64, name: &str| {

@@ -127,7 +127,7 @@ fn malformed_parameters() -> Vec<Vec<u8>> {
 /// Whoever sends under somebody else's address has the answer sent there, so there must be little of it:
 /// three times as much as came (RFC 9000, 8.1), repeated or not, and the goodbye, which quinn does not count.
 #[test]
-fn first_packets_are_answered_with_little() {
+fn responses_to_initial_packets_stay_within_the_amplification_limit() {
     const GOODBYE: usize = 64;
     let world = impatient();
     let hello = client_hello(&world, parameters());
@@ -191,7 +191,7 @@ fn malformed_frames(hello: &[u8]) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn malformed_first_packets_change_nothing() {
+fn malformed_initial_packets_change_nothing() {
     let world = impatient();
     let target = world.server.addr;
     let hello = client_hello(&world, parameters());

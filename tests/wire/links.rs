@@ -33,7 +33,7 @@ impl Running {
 }
 
 #[test]
-fn links_come_and_go_while_others_stand() {
+fn adding_and_removing_peer_links_leaves_other_links_connected() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let [one, two, three] =
         [1, 2, 3].map(|id| Plan::new(node(&authority, id), free_address(), &[]).start(&runtime));
@@ -64,7 +64,7 @@ fn a_name_is_resolved_before_each_dial() {
 }
 
 #[test]
-fn the_larger_id_dials_where_the_smaller_one_does_not() {
+fn the_node_with_the_larger_id_dials_if_the_smaller_id_does_not() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let one = Plan::new(node(&authority, 1), free_address(), &[(2, free_address())]).start(&runtime);
     let two = Plan::new(node(&authority, 2), free_address(), &[(1, one.addr)]).start(&runtime);
@@ -73,7 +73,7 @@ fn the_larger_id_dials_where_the_smaller_one_does_not() {
 }
 
 #[test]
-fn whoever_is_at_an_address_is_found() {
+fn seeking_an_address_connects_to_the_node_there_without_knowing_its_id() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let [one, two, three] =
         [1, 2, 3].map(|id| Plan::new(node(&authority, id), free_address(), &[]).start(&runtime));
@@ -145,7 +145,7 @@ fn a_peer_that_has_moved_is_dialled_at_its_new_address_at_once() {
 }
 
 #[test]
-fn of_two_connections_the_one_that_the_smaller_id_dialled_stays() {
+fn of_two_crossed_connections_the_connection_dialled_by_the_smaller_id_stays() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let (first, second) = (free_address(), free_address());
     let one = Plan::new(node(&authority, 1), free_address(), &[(2, first)]).start(&runtime);
@@ -160,7 +160,7 @@ fn of_two_connections_the_one_that_the_smaller_id_dialled_stays() {
 }
 
 #[test]
-fn another_process_may_be_refused_while_the_connection_stands() {
+fn a_second_process_of_a_peer_can_be_refused_while_the_first_stays_connected() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let mut plan = Plan::new(node(&authority, 3), free_address(), &[]);
     plan.refuse_rivals = Some("node 1 lives elsewhere".into());
@@ -176,7 +176,7 @@ fn another_process_may_be_refused_while_the_connection_stands() {
 }
 
 #[test]
-fn strangers_of_the_same_cluster_are_let_in_up_to_a_bound() {
+fn unlisted_nodes_of_the_same_cluster_are_admitted_up_to_a_limit() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let last = Plan::new(node(&authority, 99), free_address(), &[]).start(&runtime);
     let start = |id| Plan::new(node(&authority, id), free_address(), &[(99, last.addr)]).start(&runtime);
@@ -194,7 +194,7 @@ fn strangers_of_the_same_cluster_are_let_in_up_to_a_bound() {
 
 /// Whatever is asked for, and however soon after one another.
 #[test]
-fn nothing_of_an_old_connection_comes_after_it() {
+fn no_frame_of_an_old_connection_is_delivered_after_its_disconnect() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let two = Plan::new(node(&authority, 2), free_address(), &[]).start(&runtime);
     let one = Plan::new(node(&authority, 1), free_address(), &[(2, two.addr)]).start(&runtime);

@@ -28,7 +28,7 @@ fn frames_go_both_ways_in_order_and_by_class() {
 }
 
 #[test]
-fn three_nodes_find_each_other_whoever_starts_first() {
+fn three_nodes_connect_in_any_start_order() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
     let addrs: Vec<_> = (1..=3).map(|id| (id, free_address())).collect();
@@ -45,7 +45,7 @@ fn three_nodes_find_each_other_whoever_starts_first() {
 }
 
 #[test]
-fn a_silent_peer_is_given_up_after_the_idle_time() {
+fn a_silent_peer_is_disconnected_after_the_idle_timeout() {
     let (authority, home, doomed) = (Authority::new().unwrap(), runtime(), runtime());
     let two = Plan::new(node(&authority, 2), free_address(), &[]).start(&doomed);
     let mut plan = Plan::new(node(&authority, 1), free_address(), &[(2, two.addr)]);
@@ -58,7 +58,7 @@ fn a_silent_peer_is_given_up_after_the_idle_time() {
 }
 
 #[test]
-fn whoever_has_another_hello_to_say_is_met_again_at_once() {
+fn a_changed_hello_reconnects_the_peers_immediately() {
     let runtime = runtime();
     let (one, two) = pair(&runtime, |_, _| {});
     for node in [&one, &two] {
@@ -90,7 +90,7 @@ fn a_newer_connection_replaces_the_older_one_at_once() {
 }
 
 #[test]
-fn a_runtime_that_ends_is_reported() {
+fn the_transport_reports_that_its_runtime_has_ended() {
     let authority = Authority::new().unwrap();
     // Nothing runs on this one: its tasks are dropped before they have begun.
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -102,7 +102,7 @@ fn a_runtime_that_ends_is_reported() {
 
 /// On a runtime of one thread whoever still has the port can only let go of it while the next one waits.
 #[test]
-fn a_port_that_is_being_given_back_is_waited_for() {
+fn binding_waits_for_a_port_that_is_being_released() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let held = std::net::UdpSocket::bind(free_address()).unwrap();
     let addr = held.local_addr().unwrap();
@@ -117,7 +117,7 @@ fn a_port_that_is_being_given_back_is_waited_for() {
 }
 
 #[test]
-fn a_refused_hello_is_tried_again() {
+fn a_peer_redials_after_a_refused_hello() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     for refusing in [0, 1] {
         let nodes = [1, 2].map(|id| Plan::new(node(&authority, id), free_address(), &[]).start(&runtime));
@@ -131,7 +131,7 @@ fn a_refused_hello_is_tried_again() {
 }
 
 #[test]
-fn a_full_queue_drops_and_never_blocks() {
+fn a_full_send_queue_drops_frames_and_never_blocks() {
     let runtime = runtime();
     let (one, two) = pair(&runtime, |_, plan| {
         plan.limits.log_queue = 4 << 20;
@@ -179,7 +179,7 @@ fn a_panic_in_the_handler_is_reported() {
 }
 
 #[test]
-fn shutdown_says_goodbye_and_frees_the_port() {
+fn shutdown_closes_connections_gracefully_and_frees_the_port() {
     let runtime = runtime();
     let (one, two) = pair(&runtime, |_, _| {});
     runtime.block_on(two.peers.shutdown());
@@ -191,7 +191,7 @@ fn shutdown_says_goodbye_and_frees_the_port() {
 }
 
 #[test]
-fn contradictory_limits_and_foreign_roles_do_not_start() {
+fn the_transport_refuses_to_start_with_contradictory_limits_or_a_wrong_certificate_role() {
     let runtime = runtime();
     let authority = Authority::new().unwrap();
     let mut config = PeerConfig {

@@ -83,7 +83,7 @@ fn overtaken(numbers: &[u32]) -> usize {
 }
 
 #[tokio::test]
-async fn good_weather_passes_everything_in_order_and_one_address_stands_for_a_source() {
+async fn a_relay_without_faults_forwards_in_order_from_one_address_for_each_source() {
     let road = road().await;
     let known = road.greet().await;
     assert_eq!(road.there().await, (0..COUNT).collect::<Vec<_>>());
@@ -94,7 +94,7 @@ async fn good_weather_passes_everything_in_order_and_one_address_stands_for_a_so
 }
 
 #[tokio::test]
-async fn a_way_cut_there_still_leads_back() {
+async fn cutting_one_direction_of_the_relay_leaves_the_other_open() {
     let road = road().await;
     let known = road.greet().await;
     road.relay.set_there(Weather::CUT);
@@ -108,7 +108,7 @@ async fn a_way_cut_there_still_leads_back() {
 }
 
 #[tokio::test]
-async fn one_source_is_cut_off_and_another_is_not() {
+async fn the_relay_cuts_off_one_source_and_not_another() {
     let road = road().await;
     let known = road.greet().await;
     let source = road.source.local_addr().unwrap();
@@ -122,7 +122,7 @@ async fn one_source_is_cut_off_and_another_is_not() {
 }
 
 #[tokio::test]
-async fn what_is_lost_does_not_arrive() {
+async fn datagrams_that_the_relay_drops_do_not_arrive() {
     let road = road().await;
     road.relay.set_there(Weather { lost_per_mille: 100, ..Weather::default() });
     let numbers = road.there().await;
@@ -133,7 +133,7 @@ async fn what_is_lost_does_not_arrive() {
 }
 
 #[tokio::test]
-async fn what_is_doubled_arrives_twice() {
+async fn datagrams_that_the_relay_duplicates_arrive_twice() {
     let road = road().await;
     road.relay.set_there(Weather { doubled_per_mille: 100, ..Weather::default() });
     let numbers = road.there().await;
@@ -144,7 +144,7 @@ async fn what_is_doubled_arrives_twice() {
 }
 
 #[tokio::test]
-async fn what_is_held_back_is_overtaken() {
+async fn datagrams_that_the_relay_holds_back_are_reordered() {
     let road = road().await;
     road.relay.set_there(Weather { held_per_mille: 100, ..Weather::default() });
     let numbers = road.there().await;
@@ -155,7 +155,7 @@ async fn what_is_held_back_is_overtaken() {
 }
 
 #[tokio::test]
-async fn what_is_delayed_comes_later_and_in_its_order() {
+async fn datagrams_that_the_relay_delays_arrive_later_and_in_order() {
     let road = road().await;
     let delay = Duration::from_millis(50);
     road.relay.set_there(Weather { delay, ..Weather::default() });
@@ -168,7 +168,7 @@ async fn what_is_delayed_comes_later_and_in_its_order() {
 }
 
 #[tokio::test]
-async fn a_stranger_does_not_speak_for_the_target() {
+async fn the_relay_ignores_replies_that_do_not_come_from_its_target() {
     let road = road().await;
     let known = road.greet().await;
     let stranger = UdpSocket::bind(free_address()).await.unwrap();
@@ -180,7 +180,7 @@ async fn a_stranger_does_not_speak_for_the_target() {
 }
 
 #[tokio::test]
-async fn it_ends_when_dropped() {
+async fn the_relay_stops_when_dropped() {
     let Road { source, target, relay } = road().await;
     let address = relay.address();
     drop(relay);

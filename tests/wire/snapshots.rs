@@ -130,7 +130,7 @@ fn a_snapshot_arrives_whole() {
 }
 
 #[test]
-fn what_is_there_is_not_sent_again() {
+fn a_resumed_snapshot_transfer_skips_the_bytes_already_received() {
     let runtime = runtime();
     let (one, _two, kept) = receiver(&runtime, Kept::default(), |_, _| {});
     let body = body(300_000);
@@ -144,7 +144,7 @@ fn what_is_there_is_not_sent_again() {
 }
 
 #[test]
-fn a_refusal_is_told_in_words_at_every_step() {
+fn a_snapshot_refusal_at_any_step_reaches_the_sender_with_its_reason() {
     let runtime = runtime();
     let (one, _two) = pair(&runtime, |_, _| {});
     let refused = end(&send(&one, &body(1000)).unwrap()).1;
@@ -160,7 +160,7 @@ fn a_refusal_is_told_in_words_at_every_step() {
 }
 
 #[test]
-fn one_transfer_to_a_peer_at_a_time() {
+fn a_second_concurrent_snapshot_transfer_to_a_peer_is_refused_as_busy() {
     let runtime = runtime();
     let (one, _two, kept) = receiver(&runtime, stuck(), |_, _| {});
     let body = body(300_000);
@@ -177,7 +177,7 @@ fn one_transfer_to_a_peer_at_a_time() {
 }
 
 #[test]
-fn a_stuck_receiver_ends_the_transfer() {
+fn a_stuck_receiver_ends_the_snapshot_transfer() {
     let (runtime, body) = (runtime(), body(LARGE));
     // The timeout of either side is enough.
     for impatient in [1, 2] {
@@ -194,7 +194,7 @@ fn a_stuck_receiver_ends_the_transfer() {
 }
 
 #[test]
-fn a_lost_connection_ends_the_transfer() {
+fn a_lost_connection_ends_the_snapshot_transfer() {
     let runtime = runtime();
     let (one, two, kept) = receiver(&runtime, stuck(), |_, _| {});
     let body = body(LARGE);
@@ -208,7 +208,7 @@ fn a_lost_connection_ends_the_transfer() {
 }
 
 #[test]
-fn a_panicking_writer_is_reported() {
+fn a_panic_in_the_snapshot_writer_is_reported() {
     let runtime = runtime();
     let (one, two) = pair(&runtime, |_, plan| plan.snapshot = Box::new(|_| panic!("on purpose")));
     let ended = end(&send(&one, &body(1000)).unwrap()).1;
@@ -234,7 +234,7 @@ impl SnapshotBody for Broken {
 }
 
 #[test]
-fn a_body_that_cannot_be_read_ends_its_transfer_alone() {
+fn an_unreadable_snapshot_body_ends_only_its_own_transfer() {
     let runtime = runtime();
     let (one, _two, kept) = receiver(&runtime, Kept::default(), |_, _| {});
     let (report, reports) = channel();
@@ -250,7 +250,7 @@ fn a_body_that_cannot_be_read_ends_its_transfer_alone() {
 }
 
 #[test]
-fn a_whole_snapshot_may_take_longer_to_be_judged_than_any_piece_to_arrive() {
+fn verifying_a_snapshot_may_take_longer_than_the_chunk_timeout() {
     let runtime = runtime();
     // The body fits the stream's window, so the sender waits only for the verdict.
     let sent = |verdict| {

@@ -69,7 +69,7 @@ fn a_write_is_acknowledged_within_150_ms_of_the_leader_s_death() {
 
 /// Each write takes so long that the client searches.
 #[test]
-fn a_leader_behind_a_slow_link_or_slow_disks_gets_each_write_once() {
+fn a_leader_behind_a_slow_link_or_slow_disks_receives_each_write_once() {
     for (seed, sync, slower) in [(0, ms(1), ms(200)), (1, ms(25), ms(20)), (2, ms(25), ms(200))] {
         let mut world = settled(seed);
         let leader = world.leader().unwrap();

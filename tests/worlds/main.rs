@@ -17,6 +17,6 @@ use raftmap_sim::seeds::{drawn, seeds};
 
 /// The first worlds of `random_worlds` in `tests/sim.rs`, so a failure is replayed by that name.
 #[test]
-fn a_sample_of_random_worlds() {
+fn a_sample_of_random_simulations_keeps_all_invariants() {
     seeds("random_worlds", 12, drawn).print();
 }

@@ -16,7 +16,7 @@ use raftmap_sim::tally::Tally;
 use raftmap_sim::trace::Trace;
 
 #[test]
-fn events_come_by_time_and_then_in_the_order_they_were_put() {
+fn the_event_queue_orders_by_time_and_then_by_insertion() {
     let mut queue = Queue::new();
     for (at, event) in [(5, 'a'), (3, 'b'), (5, 'c'), (0, 'd'), (3, 'e'), (5, 'f')] {
         queue.put(Duration::from_secs(at), event);
@@ -39,7 +39,7 @@ fn roads(links: &mut Links) -> BTreeSet<(u32, Duration)> {
 }
 
 #[test]
-fn each_direction_of_an_uneven_link_has_its_own_delay_and_loss_until_all_is_calm() {
+fn each_direction_of_an_uneven_link_has_its_own_delay_and_loss_until_faults_end() {
     let millis = Duration::from_millis;
     let net = |uneven| Net {
         delay: millis(5),
@@ -64,7 +64,7 @@ fn each_direction_of_an_uneven_link_has_its_own_delay_and_loss_until_all_is_calm
 }
 
 #[test]
-fn each_harm_can_be_left_out() {
+fn each_kind_of_fault_can_be_removed_from_a_setup() {
     let text = |setup: &Setup| format!("{:?}", Setup { less: Less::default(), ..setup.clone() });
     for harm in HARMS {
         let less = Less { without: [harm.to_owned()].into(), ..Less::default() };
@@ -75,19 +75,19 @@ fn each_harm_can_be_left_out() {
 }
 
 #[test]
-fn a_second_campaign_at_one_leap_is_one_too_many() {
+fn the_checker_allows_only_one_campaign_for_each_clock_jump() {
     let leap = |campaigns| once(Leap { life: 1, until: Duration::ZERO, campaigns });
     assert!(leap(1).is_ok() && leap(2).is_err());
 }
 
 #[test]
-fn one_invariant_has_one_reason_whatever_the_numbers() {
+fn failures_of_one_invariant_have_the_same_reason_whatever_their_numbers() {
     assert_eq!(reason("two leaders in term 7: 1 and 2"), reason("two leaders in term 12: 3 and 1"));
     assert_ne!(reason("voted twice in term 7: for 1 and for 2"), reason("two leaders in term 7: 1 and 2"));
 }
 
 #[test]
-fn everything_that_is_noted_is_in_the_hash() {
+fn every_field_of_a_traced_event_changes_the_trace_hash() {
     let hash = |note: &dyn Fn(&mut Trace)| {
         let mut trace = Trace::default();
         trace.note(Duration::from_secs(1), 1, "first", 2, 3);
@@ -130,7 +130,7 @@ fn texts(dir: &Path) -> String {
 }
 
 #[test]
-fn all_that_is_marked_is_in_the_list_and_the_other_way_round() {
+fn the_list_of_coverage_marks_matches_the_marks_in_the_source() {
     for list in [marks::USUAL, marks::RARE] {
         assert!(list.is_sorted_by(|one, next| one < next), "not sorted: {list:?}");
     }
@@ -147,7 +147,7 @@ fn all_that_is_marked_is_in_the_list_and_the_other_way_round() {
 
 #[test]
 #[should_panic(expected = "is not in the list of marks")]
-fn what_is_not_in_the_list_cannot_be_marked() {
+fn an_unlisted_coverage_mark_panics() {
     Trace::default().sometimes("nobody knows this");
 }
 
@@ -160,7 +160,7 @@ fn tally() -> Tally {
 }
 
 #[test]
-fn a_tally_goes_on_from_its_file() {
+fn a_tally_of_simulations_round_trips_through_its_file() {
     let mut before = tally();
     assert_eq!(before.begin(), 9);
     before.violations.insert(3, "two leaders in term 4".into());
@@ -173,7 +173,7 @@ fn a_tally_goes_on_from_its_file() {
 }
 
 #[test]
-fn a_tally_is_red_for_a_failure_for_idleness_and_for_a_mark_that_was_never_met() {
+fn a_tally_fails_on_a_violation_too_many_vacuous_runs_or_an_unreached_coverage_mark() {
     let found = |change: fn(&mut Tally)| {
         let mut tally = tally();
         tally.marks.extend(marks::all().map(|name| (name.to_owned(), 1)));

@@ -63,7 +63,7 @@ fn says(to: u64, term: u64, body: Body) -> Outbound {
 }
 
 #[test]
-fn two_leaders_in_a_term() {
+fn the_checker_rejects_two_leaders_in_a_term() {
     let (nodes, mut watch) = (nodes(), Watch::default());
     let leads = |node: &Node| SoftState { term: Term(2), leader: Some(node.id()), role: RoleKind::Leader };
     assert_eq!(watch.changed(Duration::ZERO, &nodes[0], leads(&nodes[0])), Ok(()));
@@ -72,7 +72,7 @@ fn two_leaders_in_a_term() {
 }
 
 #[test]
-fn logs_that_do_not_match() {
+fn the_checker_rejects_logs_that_violate_log_matching() {
     let (mut entries, log) = (Entries::default(), Log::default());
     let behind = |index: u64, term: u64| Log { base: Position::new(index, term), ..Log::default() };
     let id = NodeId(1);
@@ -84,7 +84,7 @@ fn logs_that_do_not_match() {
 }
 
 #[test]
-fn a_leader_without_what_was_committed() {
+fn the_checker_rejects_a_leader_that_lacks_a_committed_entry() {
     let mut node = nodes().remove(0);
     write(&mut node, state(1, None), vec![entry(1, 1, "a")]);
     let committed = [mark(1, 1, "a"), mark(2, 1, "b")];
@@ -97,7 +97,7 @@ fn a_leader_without_what_was_committed() {
 }
 
 #[test]
-fn terms_and_votes_that_change() {
+fn the_checker_rejects_a_decreasing_term_and_a_changed_vote() {
     let mut node = nodes().remove(0);
     write(&mut node, state(3, Some(2)), vec![]);
     for wrong in [state(2, None), state(3, Some(1)), state(3, None)] {
@@ -108,7 +108,7 @@ fn terms_and_votes_that_change() {
 }
 
 #[test]
-fn what_is_said_before_it_is_durable() {
+fn the_checker_rejects_a_message_about_state_that_is_not_yet_durable() {
     let (mut nodes, watch) = (nodes(), Watch::default());
     write(&mut nodes[0], state(3, Some(1)), vec![entry(1, 1, "a")]);
     let mut sent = |body, term| watch.sent(&mut nodes, 0, Some(1), &says(2, term, body));
@@ -128,7 +128,7 @@ fn what_is_said_before_it_is_durable() {
 
 /// What the next leader cut after it was on the disk may still be acknowledged to the leader before.
 #[test]
-fn an_acknowledgement_of_what_was_cut_since() {
+fn the_checker_accepts_an_acknowledgement_of_a_durable_entry_that_was_truncated_later() {
     let mut nodes = nodes();
     let watch = Watch::default();
     write(&mut nodes[0], state(3, None), vec![entry(1, 1, "a"), entry(2, 3, "b")]);
@@ -147,7 +147,7 @@ fn an_acknowledgement_of_what_was_cut_since() {
 }
 
 #[test]
-fn an_answer_before_a_majority_has_it() {
+fn the_checker_rejects_a_response_before_a_majority_has_the_entry() {
     let (mut nodes, mut watch) = (nodes(), Watch::default());
     let reply = raftmap::kv::Reply::Delete { existed: true };
     let response = Response { id: 1, body: Ok(Answer::Written { index: Index(1), reply }) };
@@ -163,7 +163,7 @@ fn an_answer_before_a_majority_has_it() {
 }
 
 #[test]
-fn commits_that_are_none() {
+fn the_checker_rejects_a_commit_without_a_durable_quorum() {
     let (mut nodes, mut watch) = (nodes(), Watch::default());
     write(&mut nodes[0], state(1, None), vec![entry(1, 1, "a")]);
     assert!(
@@ -187,7 +187,7 @@ fn commits_that_are_none() {
 }
 
 #[test]
-fn snapshots_and_bytes_that_should_not_be() {
+fn the_checker_rejects_diverging_snapshots_and_an_oversized_log() {
     let (mut nodes, mut watch) = (nodes(), Watch::default());
     let snapshot = |digest| SnapshotId { position: Position::new(5, 1), length: 9, digest: [digest; 32] };
     assert_eq!(watch.snapshot(NodeId(1), snapshot(1), false), Ok(()));
@@ -205,7 +205,7 @@ fn snapshots_and_bytes_that_should_not_be() {
 }
 
 #[test]
-fn states_and_terms_that_should_not_be() {
+fn the_checker_rejects_diverging_state_digests_and_excessive_terms() {
     let mut watch = Watch::default();
     assert_eq!(watch.digest(NodeId(1), Index(5), [1; 32]), Ok(()));
     assert_eq!(watch.digest(NodeId(2), Index(5), [1; 32]), Ok(()));
@@ -231,7 +231,7 @@ fn may_be_emptied(others: [(HardState, usize); 2]) -> bool {
 }
 
 #[test]
-fn the_atlas_gives_nothing_away_that_a_cluster_needs() {
+fn a_disk_is_not_wiped_if_the_cluster_needs_its_vote_or_entries() {
     let voted = state(3, Some(1));
     assert!(may_be_emptied([(voted, 2), (voted, 2)]));
     assert!(!may_be_emptied([(voted, 2), (voted, 1)]), "an entry would have one copy left");
@@ -248,7 +248,7 @@ fn the_atlas_gives_nothing_away_that_a_cluster_needs() {
 
 /// Who sees the damage halts, and loses nothing that comes back with its files.
 #[test]
-fn the_atlas_leaves_one_good_copy_of_what_was_committed() {
+fn disk_damage_always_leaves_one_good_copy_of_each_committed_entry() {
     let voted = state(3, Some(1));
     let committed = [mark(1, 1, "a"), mark(2, 3, "b")];
     let may_be_damaged = |nodes: &[Node]| permits(nodes, 0, &committed, &Verdict::Refused("damaged".into()));
@@ -267,7 +267,7 @@ fn the_atlas_leaves_one_good_copy_of_what_was_committed() {
 /// What is behind the last sync may go unnoticed; what was synced before, entries, term or vote, has a
 /// witness.
 #[test]
-fn damage_that_cannot_go_unnoticed() {
+fn the_checker_rejects_undetected_damage_to_synced_data() {
     let mut node = nodes().remove(0);
     let unnoticed = |node: &Node, hard_state| {
         let found = Log { hard_state, ..Log::default() };
@@ -303,7 +303,7 @@ fn read(term: u64, index: u64, confirmed: &[(u64, u64)]) -> Result<(), String> {
 }
 
 #[test]
-fn a_read_without_a_round_since_it_was_asked() {
+fn the_checker_rejects_a_read_without_a_heartbeat_round_after_its_request() {
     assert_eq!(read(3, 5, &[(3, 20)]), Ok(()));
     assert!(read(3, 4, &[(3, 25)]).is_err(), "behind what was acknowledged");
     assert!(read(2, 5, &[(2, 25)]).is_err(), "deposed before it was asked");
@@ -315,7 +315,7 @@ fn a_read_without_a_round_since_it_was_asked() {
 /// Of a cluster of one a crash may take back the last terms: it reads in an earlier one then, and nobody else
 /// ever led.
 #[test]
-fn a_node_alone_reads_in_a_term_that_it_has_been_in_before() {
+fn the_checker_lets_a_single_node_read_in_an_earlier_term_after_a_crash() {
     let read = |forgets: bool| {
         let (mut reads, at) = (Reads::default(), Duration::from_millis);
         reads.elected(at(10), Term(11));

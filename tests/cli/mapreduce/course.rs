@@ -7,7 +7,7 @@ use support::{Running, eventually_blocking};
 const WORDS: &str = r#"tr -cs A-Za-z "\n""#;
 
 #[test]
-fn wc() {
+fn wc_job_counts_words_like_a_sequential_run() {
     let job = Job::new(
         "wc",
         format!(r#"{WORDS} | sed "s/$/\t1/""#),
@@ -19,7 +19,7 @@ fn wc() {
 
 /// For each word the number of files that have it, and which.
 #[test]
-fn indexer() {
+fn indexer_job_lists_the_files_of_each_word_like_a_sequential_run() {
     let map = format!(r#"{WORDS} | LC_ALL=C sort -u | sed "s/$/\t$RAFTMAP_FILE/""#);
     let reduce = r#"awk -F"\t" '
         function put() { if (n) print word, n, files }
@@ -38,7 +38,7 @@ fn meet() -> String {
 }
 
 #[test]
-fn map_parallelism() {
+fn map_tasks_run_in_parallel_on_two_workers() {
     let mut job = Job::new("mtiming", format!("{}; {WORDS}", meet()), "uniq -c");
     all_done(job.start(shared(), 2));
     job.map = WORDS.into();
@@ -46,7 +46,7 @@ fn map_parallelism() {
 }
 
 #[test]
-fn reduce_parallelism() {
+fn reduce_tasks_run_in_parallel_on_two_workers() {
     let mut job = Job::new("rtiming", "printf '%s\\n' a b c d e f g h i j", format!("{}; uniq -c", meet()));
     all_done(job.start(shared(), 2));
     job.reduce = "uniq -c".into();
@@ -55,7 +55,7 @@ fn reduce_parallelism() {
 
 /// Nothing is done again without need.
 #[test]
-fn job_count() {
+fn each_map_task_runs_once_without_faults() {
     let map = format!("echo $RAFTMAP_FILE >> calls; {}; echo a", nap(3.0));
     let mut job = Job::new("jobcount", map, "wc -l");
     all_done(job.start(shared(), 4));
@@ -68,7 +68,7 @@ fn job_count() {
 
 /// Whoever ends first, everything is done then.
 #[test]
-fn early_exit() {
+fn no_worker_exits_before_the_job_is_complete() {
     let reduce = format!(
         "uniq -c > part-$$; if grep -q -e Sherlock -e tom part-$$; then {}; fi; cat part-$$; rm part-$$",
         nap(3.0)
@@ -88,7 +88,7 @@ fn early_exit() {
 /// The first command and then one in three kills its worker, and one in three takes up to ten seconds. Four
 /// workers are started again and again.
 #[test]
-fn crash() {
+fn a_job_gives_the_right_output_while_its_workers_crash_and_stall() {
     let crash = |then: &str| {
         let tenths = if at_length() { "" } else { "0." };
         format!(

@@ -9,7 +9,7 @@ use support::{DEADLINE, Member, Nodes, eventually, pause};
 use super::HOUR;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_lock_fences_an_attempt_and_a_conflict_repeats_it() {
+async fn a_lost_lock_fences_a_transaction_attempt_and_a_conflict_retries_it() {
     let dir = tempfile::tempdir().unwrap();
     let node = Member::open(dir.path()).await;
     let map = &node.within("app/");
@@ -69,7 +69,7 @@ fn draw(random: &mut SplitMix64, t: &Attempt, plain: Transaction) -> Transaction
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_attempt_does_and_sees_what_the_same_steps_do_in_a_plain_transaction() {
+async fn a_transaction_closure_reads_and_writes_like_the_same_steps_in_a_plain_transaction() {
     let dir = tempfile::tempdir().unwrap();
     let node = Member::open(dir.path()).await;
     let (one, other) = (node.within("one/"), node.within("other/"));

@@ -24,7 +24,7 @@ async fn release_all_wakes_holders_and_ends_waiters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_holder_learns_at_once_that_its_key_was_removed() {
+async fn a_lock_holder_learns_immediately_that_its_key_was_deleted() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let lock = map.lease(HOUR).await.unwrap().lock("jobs/report").await.unwrap();
@@ -34,7 +34,7 @@ async fn a_holder_learns_at_once_that_its_key_was_removed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_keys_under_the_name_of_a_lock_do_not_hold_it() {
+async fn unrelated_keys_under_the_prefix_of_a_lock_do_not_hold_the_lock() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     for key in ["jobs/0", "jobs/0000000000000001000", "jobs/config"] {
@@ -50,7 +50,7 @@ async fn other_keys_under_the_name_of_a_lock_do_not_hold_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn whatever_waits_ends_when_its_only_node_is_shut_down() {
+async fn all_waiting_calls_end_when_the_only_node_shuts_down() {
     let mut cluster = Nodes::start(1).await;
     let node = cluster.running.remove(&1).unwrap();
     let lease = node.lease(HOUR).await.unwrap();
@@ -69,7 +69,7 @@ async fn whatever_waits_ends_when_its_only_node_is_shut_down() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_index_beyond_the_log_is_corrected() {
+async fn a_client_resets_a_seen_index_that_is_beyond_the_log() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     map.saw(1 << 40);
@@ -93,7 +93,7 @@ async fn a_watch_gets_all_changes_of_one_large_entry() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn any_number_of_keys_is_deleted_and_no_other() {
+async fn delete_all_removes_any_number_of_matching_keys_and_no_other_key() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     for batch in 0..3 {
@@ -112,7 +112,7 @@ async fn skip(time: Duration) {
 }
 
 #[tokio::test]
-async fn no_commit_leaves_after_the_deadline_of_a_transaction() {
+async fn a_transaction_sends_no_commit_after_its_deadline() {
     let dir = tempfile::tempdir().unwrap();
     let map = Member::open(dir.path()).await.node;
     let late = map.with_deadline(HOUR);
@@ -127,7 +127,7 @@ async fn no_commit_leaves_after_the_deadline_of_a_transaction() {
 
 /// Each attempt spoils its own commit, so the call can only run into its deadline.
 #[tokio::test]
-async fn a_hot_key_ends_as_contended() {
+async fn a_transaction_that_always_conflicts_fails_as_contended() {
     let dir = tempfile::tempdir().unwrap();
     let node = Member::open(dir.path()).await;
     let map = &node.with_deadline(HOUR);

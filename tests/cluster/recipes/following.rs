@@ -9,7 +9,7 @@ use super::HOUR;
 
 /// nats.rs#1596, nats.go#1094: watches that never came back. python-etcd3#729, etcd#13661: a transaction in pieces.
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_is_missed_or_doubled_while_each_member_crashes() {
+async fn a_watch_misses_and_repeats_no_change_while_each_member_crashes_in_turn() {
     let mut cluster = Nodes::start(3).await;
     let (map, keys) = (cluster.clerk(), Keys::prefix("w/"));
     let mut watches = Vec::new();
@@ -42,7 +42,7 @@ async fn nothing_is_missed_or_doubled_while_each_member_crashes() {
 
 /// etcd#17529: a watch that nobody reads holds nobody up.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_gap() {
+async fn a_mirror_of_many_pages_is_consistent_and_a_lagging_watch_reports_a_gap() {
     let cluster = Nodes::start(1).await;
     let (map, large) = (Clerk::clone(&cluster[1]), vec![7; 700_000]);
     let mut sleeping = map.watch(Keys::prefix("m/"), None).await.unwrap();
@@ -75,7 +75,7 @@ async fn a_copy_of_many_pages_is_of_one_state_and_a_sleeping_watch_is_told_its_g
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_watch_is_drained_up_to_an_index_and_keeps_what_is_later() {
+async fn draining_a_watch_up_to_an_index_keeps_the_later_changes() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let mut watch = map.watch(Keys::prefix("k"), None).await.unwrap();
@@ -91,7 +91,7 @@ async fn a_watch_is_drained_up_to_an_index_and_keeps_what_is_later() {
 
 /// redis#7413: events that come when somebody looks.
 #[tokio::test(flavor = "multi_thread")]
-async fn an_expiry_is_told_unasked_and_a_watch_ends_with_its_only_node() {
+async fn a_watch_reports_an_expiry_without_other_traffic_and_ends_with_its_only_node() {
     let mut cluster = Nodes::start(1).await;
     let map = Clerk::clone(&cluster[1]);
     let version = map.put_for("brief", "", Duration::from_millis(50)).await.unwrap();
@@ -104,7 +104,7 @@ async fn an_expiry_is_told_unasked_and_a_watch_ends_with_its_only_node() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_clerk_within_a_prefix_sees_and_touches_nothing_else() {
+async fn a_client_scoped_to_a_prefix_reads_and_writes_no_key_outside_the_prefix() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let (own, all) = (map.within("a").within([0xFF]), Keys::Range { start: "".into(), end: None });
@@ -124,7 +124,7 @@ async fn a_clerk_within_a_prefix_sees_and_touches_nothing_else() {
 
 /// tikv#964: no clock but the reader's own decides.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_member_without_a_majority_answers_what_it_can_vouch_for() {
+async fn a_member_without_a_quorum_serves_only_reads_that_allow_stale_data() {
     let mut cluster = Nodes::start(2).await;
     let map = Clerk::clone(&cluster[1]);
     map.put("k", "v").await.unwrap();

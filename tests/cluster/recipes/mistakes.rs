@@ -20,7 +20,7 @@ async fn line(map: &Clerk, length: usize) -> Vec<Pair> {
 /// etcd#22387, etcd#11456: a waiter whose key went meanwhile. hiqlite#352: a release that comes late.
 /// etcd#11457, olric#113: a holder that does not know yet.
 #[tokio::test(flavor = "multi_thread")]
-async fn who_has_lost_its_key_neither_holds_nor_harms() {
+async fn a_lock_holder_whose_key_was_deleted_is_fenced_and_cannot_release_the_next_holder() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let lease = map.lease(HOUR).await.unwrap();
@@ -37,7 +37,7 @@ async fn who_has_lost_its_key_neither_holds_nor_harms() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_permit_is_passed_on_by_whichever_holder_leaves() {
+async fn a_semaphore_permit_passes_to_a_waiter_when_any_holder_releases() {
     let cluster = Nodes::start(1).await;
     let lease = cluster.clerk().lease(HOUR).await.unwrap();
     let mut held = vec![lease.permit("l", 2).await.unwrap(), lease.permit("l", 2).await.unwrap()];
@@ -53,7 +53,7 @@ async fn a_permit_is_passed_on_by_whichever_holder_leaves() {
 
 /// etcd#18424, etcd#14890: retried under a new number. CURATOR-315, CURATOR-79: an orphan in the line.
 #[tokio::test(flavor = "multi_thread")]
-async fn what_has_lost_its_answer_counts_once() {
+async fn a_transaction_or_lock_whose_response_was_lost_is_applied_once() {
     let mut cluster = Nodes::pair_with_lasting_leader().await;
     cluster[1].put("opens the session", "").await.unwrap();
     let map = cluster[1].with_deadline(Duration::from_secs(5));
@@ -75,7 +75,7 @@ async fn what_has_lost_its_answer_counts_once() {
 
 /// hazelcast#15405, kubernetes#65497: what a dead process held stays for ever.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_registration_comes_back_while_its_process_lives_and_goes_with_it() {
+async fn a_deleted_registration_is_restored_while_its_process_lives_and_expires_afterwards() {
     let cluster = Nodes::start(1).await;
     let (map, ttl) = (cluster.clerk(), Duration::from_secs(1));
     let process = tokio::runtime::Runtime::new().unwrap();
@@ -99,7 +99,7 @@ async fn a_registration_comes_back_while_its_process_lives_and_goes_with_it() {
 
 /// etcd#7826, pachyderm#2237: 128 steps are too few.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transaction_has_1024_steps_and_one_more_changes_nothing() {
+async fn a_transaction_of_1024_steps_commits_and_a_longer_transaction_changes_nothing() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let steps = |count| (0..count).fold(Transaction::new(), |all, key: u16| all.put(key.to_be_bytes(), ""));
@@ -110,7 +110,7 @@ async fn a_transaction_has_1024_steps_and_one_more_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lease_gives_back_all_that_it_has() {
+async fn release_all_frees_every_lock_of_a_lease() {
     let cluster = Nodes::start(1).await;
     let lease = cluster.clerk().lease(HOUR).await.unwrap();
     let locks = [lease.lock("a").await.unwrap(), lease.lock("b").await.unwrap()];
@@ -146,7 +146,7 @@ async fn a_lease_renews_its_keys_together() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn who_gives_up_before_its_first_answer_leaves_no_key() {
+async fn a_lock_call_cancelled_before_its_first_response_leaves_no_key() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let lease = map.lease(HOUR).await.unwrap();

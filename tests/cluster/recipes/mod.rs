@@ -18,7 +18,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 
 /// Money moves between accounts, and seats are taken, by many at once. etcd#7383: stretches cannot be read there.
 #[tokio::test(flavor = "multi_thread")]
-async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
+async fn concurrent_transactions_are_serializable() {
     let nodes = Nodes::start(3).await;
     let map = &nodes[3];
     for account in ACCOUNTS {
@@ -61,7 +61,7 @@ async fn transactions_at_once_are_as_if_they_came_one_after_the_other() {
 /// A counter that is read, and written a little later: only a lock keeps it right. Its writes are exact, whatever
 /// becomes of the lock.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lock_has_one_holder_at_a_time_in_the_order_of_their_coming() {
+async fn a_lock_has_one_holder_at_a_time_in_arrival_order() {
     let nodes = Nodes::start(3).await;
     let mut tasks = tokio::task::JoinSet::new();
     for task in 0..5 {

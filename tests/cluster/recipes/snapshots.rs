@@ -12,7 +12,7 @@ async fn held(member: &Member) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn all_pages_show_one_state_in_both_directions() {
+async fn all_pages_of_a_read_snapshot_show_one_state_in_both_directions() {
     let cluster = Nodes::start(3).await;
     let (whole, all): (_, Vec<_>) =
         (cluster.clerk(), (0..700).map(|number| format!("{number:03}")).collect());
@@ -46,7 +46,7 @@ async fn all_pages_show_one_state_in_both_directions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_stays_with_its_member_and_ends_with_it() {
+async fn a_read_snapshot_is_tied_to_its_member_and_ends_when_that_member_stops() {
     let mut cluster = Nodes::start(3).await;
     let map = cluster.clerk();
     map.put("key", "old").await.unwrap();
@@ -72,7 +72,7 @@ async fn a_snapshot_stays_with_its_member_and_ends_with_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_that_keeps_too_much_memory_expires() {
+async fn a_read_snapshot_that_retains_too_much_memory_expires() {
     let mut nodes = Nodes::prepare(1);
     // A thirty-second of that is for read snapshots.
     nodes.spawn_with(1, |options| options.memory(128 << 20)).await;
@@ -89,7 +89,7 @@ async fn a_snapshot_that_keeps_too_much_memory_expires() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_count_goes_on_over_several_requests() {
+async fn a_count_of_many_keys_continues_over_several_requests() {
     let dir = tempfile::tempdir().unwrap();
     let node = Member::open(dir.path()).await;
     let map = node.within("p/");

@@ -11,7 +11,7 @@ struct Reading {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
+async fn typed_keys_keep_their_order_and_an_undecodable_pair_is_named_in_the_error() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let (readings, counts) = (&map.typed::<i32, Reading>("r"), &map.typed::<String, i64>("r0"));
@@ -41,7 +41,7 @@ async fn keys_keep_their_order_and_what_does_not_fit_is_named() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_float_that_json_lacks_is_refused_wherever_it_stands() {
+async fn a_non_finite_float_is_refused_anywhere_in_a_json_value() {
     let cluster = Nodes::start(1).await;
     let limits = cluster.clerk().typed::<u8, Vec<Option<f32>>>("limits");
     for number in [f32::NAN, f32::INFINITY, f32::NEG_INFINITY] {
@@ -51,7 +51,7 @@ async fn a_float_that_json_lacks_is_refused_wherever_it_stands() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn maps_within_prefixes_keep_them_in_a_shared_transaction() {
+async fn typed_maps_keep_their_prefixes_in_a_shared_transaction() {
     let cluster = Nodes::start(1).await;
     let map = cluster.clerk();
     let [ada, bob] = &["ada/", "bob/"].map(|tenant| map.within(tenant).typed::<u8, i64>("cash"));

@@ -177,7 +177,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_keeps_what_was_flushed_and_any_part_of_the_rest() {
+    fn a_power_cut_keeps_flushed_writes_and_any_subset_of_the_unflushed() {
         let place = tempfile::tempdir().unwrap();
         let place = place.path();
         // Write 1 to sectors 8 and 9, write 2 to 9 and 10, a flush, write 4 to 10 and 11, write 5 to 14.

@@ -415,7 +415,7 @@ mod tests {
     use crate::ledger::Elected;
 
     #[test]
-    fn cuts_lie_at_promises_of_this_recording() {
+    fn power_cuts_are_placed_at_the_elections_of_the_current_recording() {
         let elected = |at| Elected { at, term: at, node: 1 };
         let before = Ledger { elected: (1..100).map(elected).collect(), ..Ledger::default() };
         let mut ledger = before.after(50);

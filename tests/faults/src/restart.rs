@@ -133,7 +133,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_gone_doubled_or_was_refused_is_told() {
+    fn the_read_back_check_reports_lost_duplicated_and_refused_writes() {
         let ledger = Ledger {
             acked: vec![acked("app", "<0.1.1>", 3, false), acked("put", "<0.1.2>", 4, true)],
             refused: [("<0.1.3>".into(), 5)].into(),

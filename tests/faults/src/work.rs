@@ -160,7 +160,7 @@ mod tests {
 
     /// A check that nothing can fail is none: each kind of forgery is told.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn a_forged_acknowledgement_is_red() {
+    async fn a_forged_acknowledgement_fails_the_read_back_check() {
         let place = tempfile::tempdir().unwrap();
         let members = Members::below(place.path(), 1).unwrap();
         let node = start(&members, 1).await.unwrap();

@@ -134,13 +134,13 @@ mod tests {
         RAFTMAP_SEED=12 cargo test --test sim b\n\nfailures:\n    a::b\n";
 
     #[test]
-    fn a_failure_is_read() {
+    fn a_test_failure_is_parsed_from_the_test_output() {
         let expected = Verdict::Red { test: "a::b".into(), seed: Some(12), words: "entry 5 is lost".into() };
         assert_eq!(red(FAILED), Some(expected));
     }
 
     #[test]
-    fn a_process_that_died_has_no_failure() {
+    fn the_output_of_an_aborted_test_process_parses_as_no_test_failure() {
         assert_eq!(red("\nrunning 2 tests\nmemory allocation of 68719476736 bytes failed\n"), None);
     }
 }

@@ -46,14 +46,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_rise_without_a_gap() {
+    fn bug_numbers_are_consecutive() {
         let numbers: Vec<u32> =
             bugs().map(|bugs| bugs.iter().map(|bug| bug.number).collect()).unwrap_or_default();
         assert_eq!(numbers, (1..=128).collect::<Vec<u32>>());
     }
 
     #[test]
-    fn a_line_of_another_shape_is_refused() {
+    fn a_malformed_line_of_the_bug_table_is_refused() {
         assert!(bug("1\tsim:random_worlds\t9").is_err());
         assert!(bug("1\tsim:random_worlds\tmany\trandom\ta\tb\tc").is_err());
         assert!(bug("1\tnowhere:x\t9\trandom\ta\tb\tc").is_err());

@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn each_bug_of_the_table_is_in_the_patch_where_it_says() {
+    fn each_bug_of_the_table_is_patched_into_the_file_that_the_table_names() {
         let listed = bugs().unwrap_or_default().into_iter().flat_map(|bug| {
             let files =
                 bug.place.split_once(".rs: ").map(|(files, _)| format!("{files}.rs")).unwrap_or_default();

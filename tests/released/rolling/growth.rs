@@ -69,17 +69,17 @@ async fn upgrade_and_grow<F: Future<Output = Result<u64, Error>> + Send + 'stati
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_table_is_written_while_the_way_back_to_0_1_is_open() {
+async fn no_table_is_written_while_a_downgrade_to_0_1_is_possible() {
     keep_the_way_back(V0_1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_table_is_written_while_the_way_back_to_0_2_is_open() {
+async fn no_table_is_written_while_a_downgrade_to_0_2_is_possible() {
     keep_the_way_back(V0_2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn no_table_is_written_while_the_way_back_to_0_3_is_open() {
+async fn no_table_is_written_while_a_downgrade_to_0_3_is_possible() {
     keep_the_way_back(V0_3).await;
 }
 
@@ -135,7 +135,7 @@ async fn keep_the_way_back(release: Release) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_small_disk_leaves_the_quota_of_0_3() {
+async fn an_upgrade_on_a_small_disk_keeps_the_quota_of_0_3() {
     let mut quotas = Vec::new();
     for program in [V0_3.server(), Program::current()] {
         let mut cluster = Cluster::prepare(3, &["--memory", "1GiB", "--disk-quota", "256MiB"]);

@@ -9,7 +9,7 @@ use super::release::V0_1;
 use super::upgrade::Upgrade;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_are_upgraded_and_taken_back_under_load() {
+async fn members_are_upgraded_and_downgraded_under_load() {
     let (old, new) = (V0_1.server(), Program::current());
     let folder = unpack();
     let mut upgrade = Upgrade::begin(KINDS[2].cluster(folder.path()), V0_1, client::v0_1::run).await;
@@ -48,7 +48,7 @@ async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
 
 /// Nobody there remembers its disk: neither 0.1.0, nor this one beside a log of that.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_directory_that_is_emptied_during_an_upgrade_has_no_vote_before_it_is_filled() {
+async fn a_member_wiped_during_an_upgrade_has_no_vote_until_it_has_caught_up() {
     let (old, new) = (V0_1.server(), Program::current());
     let folder = unpack();
     let mut cluster = KINDS[2].cluster(folder.path());

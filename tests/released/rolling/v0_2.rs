@@ -91,7 +91,7 @@ async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restricted_certificate_gets_nothing_from_releases_before_0_3() {
+async fn releases_before_0_3_refuse_every_call_with_a_restricted_certificate() {
     let mut cluster = Cluster::prepare(1, &[]);
     let path = |name: &str| cluster.dir.path().join(name).display().to_string();
     let (authority, restricted) = (path("authority"), path("restricted"));

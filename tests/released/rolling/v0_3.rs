@@ -74,7 +74,7 @@ async fn an_upgrade_to_version_4_becomes_final_under_load_and_released_clients_g
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_build_stores_and_applies_the_spans_of_the_other() {
+async fn this_build_and_release_0_3_store_and_apply_the_span_entries_of_each_other() {
     let (old, new) = (V0_3.server(), Program::current());
     let folder = unpack();
     // The spans stay in these logs.

@@ -18,7 +18,7 @@ fn refused(ended: &Ended, code: i32, words: &[&str]) {
 }
 
 #[test]
-fn what_cannot_be_begun_leaves_nothing_behind() {
+fn a_job_that_cannot_start_leaves_no_files_or_keys_behind() {
     let mut job = Job::new("never", WORDS, "uniq -c");
     let out = job.dir.path().join("never");
     for (file, words) in [("gone.txt", "No such file"), (".", "is not a file")] {
@@ -43,7 +43,7 @@ fn what_cannot_be_begun_leaves_nothing_behind() {
 }
 
 #[test]
-fn a_command_that_fails_is_tried_three_times_and_has_the_last_word() {
+fn a_failing_task_is_tried_three_times_and_its_stderr_is_reported() {
     let map = r#"echo $RAFTMAP_FILE >> maps; [ $RAFTMAP_FILE != pg-5.txt ] || [ -e mended ] || { echo "no such luck" >&2; exit 7; }; cat"#;
     let job = Job::new("failing", map, "wc -l");
     // With one worker nothing else is under way when the job stops.
@@ -63,7 +63,7 @@ fn a_command_that_fails_is_tried_three_times_and_has_the_last_word() {
 
 /// What is done stays done, whatever the next command is, and files that got lost or damaged are made again.
 #[test]
-fn a_command_may_be_mended_until_it_has_done_some_of_the_work() {
+fn a_failed_job_resumes_with_a_corrected_command_and_keeps_finished_tasks() {
     let mut job = Job::new("typo", "echo $RAFTMAP_FILE >> maps; catt", "unik -c");
     refused(&end(job.command()), 1, &["catt"]);
     fs::remove_file(job.dir.path().join("maps")).unwrap();
@@ -94,7 +94,7 @@ fn a_command_may_be_mended_until_it_has_done_some_of_the_work() {
 }
 
 #[test]
-fn a_file_that_changes_stops_the_job_until_it_is_put_back() {
+fn a_changed_input_file_stops_the_job_until_the_file_is_restored() {
     let mut job = Job::new("changing", format!("echo >> begun; {}; cat", until("go")), "uniq -c");
     job.files.truncate(3);
     let last = job.dir.path().join("pg-2.txt");
@@ -117,7 +117,7 @@ fn a_file_that_changes_stops_the_job_until_it_is_put_back() {
 
 /// However the folder is typed, and though `*` names it, too, from the second time on.
 #[test]
-fn a_finished_job_is_found_again_and_says_what_has_changed() {
+fn rerunning_a_finished_job_finds_its_result_and_reports_changed_inputs() {
     let mut job = Job::new("found", "cat", "uniq -c");
     refused(&end(job.command_to(".")), 2, &["add --job NAME"]);
     assert_eq!(end(job.command()).code, Some(0));
@@ -135,7 +135,7 @@ fn a_finished_job_is_found_again_and_says_what_has_changed() {
 
 /// The others have it, and come to what it could not do.
 #[test]
-fn a_machine_without_the_program_does_not_stop_the_others() {
+fn a_worker_without_the_program_does_not_stop_the_other_workers() {
     let map = format!("[ $HAS_IT ] || {{ echo >> tried; exit 127; }}; {}; cat", until("go"));
     let job = Job::new("lacking", map, "uniq -c");
     let run =
@@ -148,7 +148,7 @@ fn a_machine_without_the_program_does_not_stop_the_others() {
 }
 
 #[test]
-fn who_stops_gives_back_what_he_has() {
+fn an_interrupted_worker_releases_its_task() {
     let job = Job::new("stopping", format!("{}; cat", until("go")), "uniq -c");
     let run = job.run(shared());
     job.wait(shared(), |job| job["map"]["under_way"] == 1);
@@ -161,7 +161,7 @@ fn who_stops_gives_back_what_he_has() {
 }
 
 #[test]
-fn a_failed_job_holds_nothing_and_names_the_way_out() {
+fn a_failed_job_holds_no_task_and_its_error_explains_how_to_recover() {
     let map = format!("[ $RAFTMAP_FILE = pg-0.txt ] || exit 1; {}", until("never"));
     let mut job = Job::new("given-up", map, "uniq -c");
     job.files.truncate(2);
@@ -180,7 +180,7 @@ fn a_failed_job_holds_nothing_and_names_the_way_out() {
 
 /// `sh` runs it, and it does nothing.
 #[test]
-fn an_empty_command_is_one() {
+fn an_empty_reduce_command_is_valid_and_gives_empty_output() {
     let job = Job::new("empty", "cat", "");
     all_done(job.start(shared(), 2));
     assert_eq!(job.results().concat(), "");
@@ -189,7 +189,7 @@ fn an_empty_command_is_one() {
 /// The limit of a file's size stands in for a full disk where nobody may make one: it hits the worker and not
 /// the node.
 #[test]
-fn a_file_that_cannot_be_written_ends_the_worker_and_not_the_job() {
+fn an_unwritable_output_file_ends_the_worker_and_not_the_job() {
     let mut job = Job::new("limited", "cat", "uniq -c");
     job.reducers = 1;
     let mut run = job.command();
@@ -203,7 +203,7 @@ fn a_file_that_cannot_be_written_ends_the_worker_and_not_the_job() {
 
 /// A real one, in a mount namespace: a few megabytes for the node, its files and the results.
 #[test]
-fn a_full_disk_is_named_and_the_job_goes_on_when_there_is_room() {
+fn a_full_disk_is_reported_and_the_job_continues_when_there_is_room() {
     let mut job = Job::new("full/results", "cat; seq 1000000 1080000", "wc -l");
     job.files.truncate(4);
     let script = "mkdir full && mount -t tmpfs -o size=4m none full || exit 99
@@ -228,7 +228,7 @@ fn parts(job: &Job) -> usize {
 /// Keys and values are bytes, a line need not have a tab, nor the last one an end; large files are cut at
 /// line ends, and what does not fit into memory goes through files.
 #[test]
-fn any_lines_go_through_whole() {
+fn lines_of_any_content_pass_through_a_job_unchanged() {
     let mut job = Job::new("bytes", "cat", "cat");
     let mut state = 1_u32;
     let mut random = || {
@@ -252,7 +252,7 @@ fn any_lines_go_through_whole() {
 
 /// Two processes cannot have the same node. The second one says so.
 #[test]
-fn a_job_that_runs_is_not_run_beside_itself() {
+fn a_second_run_of_a_running_local_job_is_refused() {
     let job = Job::new("twice", format!("echo >> begun; {}; cat", until("go")), "uniq -c");
     let mut first = vec![Running::start(&mut job.command())];
     job.wait_lines("begun", 1, &mut first);

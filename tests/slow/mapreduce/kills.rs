@@ -36,7 +36,7 @@ fn kill_in_turn(job: &Job, server: &mut Server, workers: &mut [Running], held: &
 /// The first four files are mapped at once, and two results are made; everybody else waits for a word of the
 /// test.
 #[test]
-fn every_process_may_be_killed_in_every_phase() {
+fn a_job_survives_a_kill_of_any_process_in_any_phase() {
     let map = format!(
         r#"echo $RAFTMAP_FILE >> maps
         case $RAFTMAP_FILE in pg-[4-7]*) echo $$ >> held-maps; {};; esac
@@ -74,7 +74,7 @@ fn every_process_may_be_killed_in_every_phase() {
 /// Without servers one process has everything. It is killed wherever it happens to be, and called again in
 /// the same words.
 #[test]
-fn a_job_of_its_own_goes_on_where_it_was_killed() {
+fn a_local_job_resumes_after_a_kill() {
     let job = Job::new("alone", r#"echo >> calls; tr -cs A-Za-z "\n""#, "echo >> calls; uniq -c");
     for round in 0..if at_length() { 50 } else { 1 } {
         for kill in 0..10 {
@@ -100,7 +100,7 @@ fn a_job_of_its_own_goes_on_where_it_was_killed() {
 
 /// Whoever says that a job is done may be killed before he has cleared up.
 #[test]
-fn what_is_left_of_a_finished_job_goes_when_somebody_asks_for_it() {
+fn rerunning_a_finished_job_removes_its_leftover_files() {
     let job = Job::new("left", "cat", "uniq -c");
     all_done(vec![job.run(shared())]);
     let record =
@@ -138,7 +138,7 @@ fn a_silent_worker_loses_its_task() {
 /// Its worker lives, and stops asking for more time. Whoever is idle tries the same task, and the job does
 /// not wait for the first.
 #[test]
-fn a_command_that_hangs_holds_up_nobody() {
+fn a_hanging_task_does_not_block_the_job() {
     let map = format!(
         "echo $RAFTMAP_FILE >> maps
         [ $RAFTMAP_FILE != pg-3.txt ] || [ $(grep -c pg-3 maps) -ge 2 ] || {{ {}; }}

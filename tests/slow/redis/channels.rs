@@ -101,7 +101,7 @@ async fn a_member_without_a_quorum_disconnects_its_subscribers() {
 }
 
 #[test]
-fn the_matching_of_a_channel_is_bounded() {
+fn the_work_of_matching_a_channel_pattern_is_bounded() {
     let (_alone, port) = start(&[]);
     let (mut subscriber, mut client) = (connect(&port), connect(&port));
     for n in 0..40 {
@@ -113,7 +113,7 @@ fn the_matching_of_a_channel_is_bounded() {
 }
 
 #[test]
-fn no_command_writes_the_key_that_carries_messages() {
+fn no_redis_command_can_write_the_key_that_carries_published_messages() {
     let (_alone, port) = start(&[]);
     let mut client = connect(&port);
     for command in ["SET", "APPEND"] {

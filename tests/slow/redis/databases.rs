@@ -4,7 +4,7 @@ use super::{connect, start};
 use support::run;
 
 #[test]
-fn each_database_keeps_to_its_prefix() {
+fn each_redis_database_stays_within_its_prefix() {
     let (alone, port) = start(&["--redis-prefix", "zero/", "--redis-prefix", "one/"]);
     alone.call(&["put", "other", "mine"]).code(0);
     let (mut client, mut subscriber) = (connect(&port), connect(&port));
@@ -27,7 +27,7 @@ fn each_database_keeps_to_its_prefix() {
 }
 
 #[test]
-fn prefixes_that_would_share_keys_are_refused() {
+fn overlapping_database_prefixes_are_refused() {
     let dir = tempfile::tempdir().unwrap();
     let data = dir.path().join("data").display().to_string();
     for prefixes in ["a/,a/b/", "a/b/,a/", "a/,a/", "a/,"] {

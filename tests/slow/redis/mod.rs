@@ -14,7 +14,7 @@ use super::process::after;
 use support::{Ended, Running, TIMEOUT, eventually_blocking, raftmap};
 
 #[test]
-fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
+fn unsupported_redis_features_return_errors_and_bad_input_changes_nothing() {
     let (alone, port) = start(&["--redis-no-scripts"]);
     let mut client = connect(&port);
     client.check("LPUSH l 1", "-ERR unknown command 'LPUSH': raftmap holds strings");
@@ -56,7 +56,7 @@ fn what_differs_from_redis_says_so_and_bad_input_changes_nothing() {
 
 /// jedis#3187, go-redis#1121: clients send again what is not answered in time.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_node_serves_one_map_and_answers_without_a_majority() {
+async fn every_node_serves_the_same_map_over_redis_and_replies_without_a_quorum() {
     let (mut cluster, ports) = start_three(&[]).await;
     client::all_count(&cluster, &ports, "MULTI\nINCR n\nEXPIRE n 9000\nEXEC", "*2 :", 10);
     [2, 3].into_iter().for_each(|id| cluster.kill(id));
@@ -114,13 +114,13 @@ fn a_member_with_a_quorum_names_itself_as_the_master() {
 }
 
 #[test]
-fn the_sender_of_an_oversized_command_learns_why() {
+fn an_oversized_redis_command_gets_an_error_reply() {
     let (_alone, port) = start(&[]);
     assert!(connect(&port).call(&["SET", "k", &"x".repeat(20 << 20)]).contains("the command is too long"));
 }
 
 #[test]
-fn strangers_need_a_password_and_beyond_loopback_tls() {
+fn redis_clients_need_a_password_and_beyond_loopback_tls() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
     std::fs::write(path("password"), "\u{feff}sesame\r\n").unwrap();
@@ -140,7 +140,7 @@ fn strangers_need_a_password_and_beyond_loopback_tls() {
 }
 
 #[test]
-fn a_client_that_reads_gets_more_replies_to_one_pipeline_than_may_wait() {
+fn a_reading_client_gets_all_replies_of_a_pipeline_larger_than_the_output_buffer() {
     let (alone, port) = start(&[]);
     let part = "x".repeat(100_000);
     (0..10).for_each(|_| _ = alone.call(&["append", "large", &part]).code(0));
@@ -152,7 +152,7 @@ fn a_client_that_reads_gets_more_replies_to_one_pipeline_than_may_wait() {
 }
 
 #[test]
-fn connections_without_the_password_keep_neither_the_log_nor_a_client_out() {
+fn unauthenticated_connections_neither_starve_the_log_of_descriptors_nor_lock_out_a_client() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("password"), "sesame \n").unwrap();
     let address = support::free_address().to_string();

@@ -102,7 +102,7 @@ fn the_work_of_library_functions_counts_as_instructions() {
 }
 
 #[test]
-fn a_script_sees_nothing_of_those_before_it_in_a_transaction() {
+fn a_script_sees_no_globals_of_earlier_scripts_in_a_transaction() {
     let (_alone, port) = start(&[]);
     let mut client = connect(&port);
     let look = "EVAL \"return {#KEYS, #ARGV, ('x'):len(), math.floor(1.5), cjson.encode(1 / 3), pcall(function() \
@@ -150,7 +150,7 @@ fn a_script_has_no_files_modules_bytecode_or_leftovers() {
 }
 
 #[test]
-fn the_cache_evicts_the_script_that_was_used_longest_ago() {
+fn the_script_cache_evicts_the_least_recently_used_script() {
     let (_alone, port) = start(&[]);
     let mut client = connect(&port);
     let [used, unused] =
@@ -164,7 +164,7 @@ fn the_cache_evicts_the_script_that_was_used_longest_ago() {
 
 /// The counter is not the script's first key, and names a further one.
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_with_several_keys_and_derived_ones_all_count() {
+async fn concurrent_scripts_on_declared_and_derived_keys_lose_no_update() {
     let (cluster, ports) = start_three(&PATIENT).await;
     let script = "local n = redis.call('incr', KEYS[2]) return redis.call('setnx', 'job:' .. n, '') == 1 and {ok = 'NEW'}";
     let ports = [ports.clone(), ports.clone(), ports].concat();

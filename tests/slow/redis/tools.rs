@@ -60,7 +60,7 @@ fn both() -> ((Running, Alone), Client, Client<UnixStream>) {
 }
 
 #[test]
-fn replies_are_those_of_a_real_server() {
+fn replies_match_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = both();
     let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
     let mut random = Random::new(seed);
@@ -84,7 +84,7 @@ fn replies_are_those_of_a_real_server() {
 }
 
 #[test]
-fn rare_forms_are_answered_as_by_a_real_server() {
+fn rare_command_forms_are_answered_like_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = both();
     let long = format!("SET k {}\nSTRLEN k", "x".repeat(20_000));
     let cases = include_str!("rare.txt")
@@ -99,7 +99,7 @@ fn rare_forms_are_answered_as_by_a_real_server() {
 }
 
 #[test]
-fn scripts_return_what_they_do_on_a_real_server() {
+fn script_results_match_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = both();
     for protocol in ["2", "3"] {
         assert_eq!(ours.call(&["HELLO", protocol])[..1], theirs.call(&["HELLO", protocol])[..1]);
@@ -134,7 +134,7 @@ const WITH_PATTERN: &str = "
     }";
 
 #[test]
-fn string_patterns_match_as_on_a_real_server() {
+fn lua_patterns_match_like_on_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = both();
     let mut random = Random::new(1);
     let mut some = |parts: &str, most: u64| -> String {
@@ -159,7 +159,7 @@ const WITH_JSON: &str = "
     return {select(2, pcall(cjson.encode, value)), type(value) == 'number' and ('%.17g'):format(math.abs(value))}";
 
 #[test]
-fn json_is_read_and_written_as_on_a_real_server() {
+fn cjson_encodes_and_decodes_like_on_a_real_redis_server() {
     let (_servers, mut ours, mut theirs) = both();
     let mut random = Random::new(1);
     let mut some = |parts: &str, most: u64| -> String {
@@ -181,7 +181,7 @@ fn json_is_read_and_written_as_on_a_real_server() {
 }
 
 #[test]
-fn a_client_needs_tls_and_a_certificate_where_the_listener_has_one() {
+fn a_listener_with_a_certificate_requires_tls_and_a_client_certificate() {
     require("redis-cli", &["--version"]);
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).display().to_string();
@@ -203,7 +203,7 @@ fn a_client_needs_tls_and_a_certificate_where_the_listener_has_one() {
 }
 
 #[test]
-fn clients_of_others_work() {
+fn third_party_redis_clients_work() {
     let (_alone, port) = start(&[]);
     require("redis-cli", &["--version"]);
     assert_eq!(tool("redis-cli", &["-3", "-p", &port, "SET", "cli", "1"]).code(0).text(), "OK\n");

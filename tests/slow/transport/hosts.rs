@@ -9,7 +9,7 @@ use super::endpoints::{Plan, node, runtime};
 
 /// Runs itself once more where a file of its own stands in for the system's list of hosts.
 #[test]
-fn a_name_that_leads_elsewhere_is_followed() {
+fn a_host_name_that_resolves_to_a_new_address_is_followed() {
     let Some(hosts) = std::env::var_os("OWN_HOSTS") else {
         let hosts = tempfile::NamedTempFile::new().unwrap();
         let apart = |line: &str| {
@@ -22,7 +22,8 @@ fn a_name_that_leads_elsewhere_is_followed() {
         let works = probe.as_ref().is_ok_and(|ended| ended.status.success());
         assert!(works, "this test needs `unshare --map-root-user --mount`: {probe:?}");
         let ended =
-            apart("\"$0\" --exact transport::hosts::a_name_that_leads_elsewhere_is_followed").unwrap();
+            apart("\"$0\" --exact transport::hosts::a_host_name_that_resolves_to_a_new_address_is_followed")
+                .unwrap();
         return assert!(String::from_utf8_lossy(&ended.stdout).contains("ok. 1 passed"), "{ended:?}");
     };
     let (runtime, authority, port) = (runtime(), Authority::new().unwrap(), free_address().port());

@@ -10,7 +10,7 @@ use self::place::{Job, all_done, shared, until};
 
 /// One command takes three task timeouts, and the first attempt at another one hangs.
 #[test]
-fn a_live_worker_keeps_its_task_until_the_command_hangs() {
+fn a_live_worker_keeps_its_task_until_the_task_times_out() {
     let map = format!(
         "echo $RAFTMAP_FILE >> maps
         [ $RAFTMAP_FILE != pg-2.txt ] || sleep 1.5

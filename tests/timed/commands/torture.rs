@@ -29,7 +29,7 @@ fn a_short_demo_passes_in_time() {
 }
 
 #[test]
-fn in_a_short_run_every_fault_takes_effect() {
+fn every_fault_takes_effect_in_a_short_torture_run() {
     let json = torture_passes(3, &format!("--clients 6 --seed {SEED_OF_LEADERS}"));
     assert!(count(&json, "pauses", "leader") > 0 && count(&json, "kills", "leader") > 0, "{json}");
     for kind in ["partitions", "disk_full"] {
@@ -39,20 +39,20 @@ fn in_a_short_run_every_fault_takes_effect() {
 }
 
 #[test]
-fn a_short_run_of_five_is_well() {
+fn a_short_torture_run_of_five_nodes_passes() {
     let json = torture_passes(5, &format!("--clients 8 --faults kill,partition --seed {SEED_OF_FIVE}"));
     assert!(count(&json, "kills", "one") > 0 && count(&json, "partitions", "ring") > 0, "{json}");
 }
 
 #[test]
-fn a_machine_that_is_lost_for_good_is_replaced_under_load() {
+fn torture_replaces_a_permanently_lost_machine_under_load() {
     let json = torture_passes(3, "--clients 4 --faults replace");
     assert_eq!(count(&json, "replaced", "one") + count(&json, "replaced", "leader"), 1, "{json}");
 }
 
 /// No fault of this run ends a process, which would lose its counter.
 #[test]
-fn the_load_has_write_batches() {
+fn the_torture_workload_includes_write_batches() {
     let json = torture_passes(3, "--clients 4 --faults partition");
     assert!(json["write_batches_min"].as_u64() > Some(0), "{json}");
 }

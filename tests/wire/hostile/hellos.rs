@@ -31,7 +31,7 @@ impl World {
 }
 
 #[test]
-fn the_verdict_follows_the_extended_hello_and_is_empty_only_where_it_admits() {
+fn an_extended_hello_is_followed_by_a_verdict_that_is_empty_only_on_admission() {
     for (refusal, verdict) in [
         (None, "726d617001010000000000008aa5bf8c"),
         (Some("no"), "726d617001010000020000000d22b24d6e6f"),
@@ -54,7 +54,7 @@ fn the_verdict_follows_the_extended_hello_and_is_empty_only_where_it_admits() {
 }
 
 #[test]
-fn a_released_peer_gets_the_plain_hello_and_no_verdict_beside_a_new_one() {
+fn an_old_peer_gets_the_plain_hello_while_a_new_peer_gets_the_extended_hello() {
     let world = World::extended(None);
     let third = world.dir.path().join("n3");
     issue_node(&world.dir.path().join("ca"), 3, &third).unwrap();
@@ -76,7 +76,7 @@ fn a_released_peer_gets_the_plain_hello_and_no_verdict_beside_a_new_one() {
 }
 
 #[test]
-fn a_released_peer_is_refused_without_a_hello() {
+fn a_refused_peer_of_an_old_release_gets_no_hello() {
     let world = World::extended(Some("another cluster"));
     let (connection, _send, said) = world.greet(PEER, 1);
     assert_eq!(said, None);
@@ -84,7 +84,7 @@ fn a_released_peer_is_refused_without_a_hello() {
 }
 
 #[test]
-fn a_peer_that_is_disconnected_is_told_why() {
+fn a_disconnected_peer_receives_the_reason() {
     let world = World::extended(None);
     world.server.peers.disconnect(1, "nothing stands");
     let (connection, mut send, _) = world.greet(EXTENDED_PEER, 1);

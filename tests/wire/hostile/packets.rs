@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn noise_on_the_port_changes_nothing() {
+fn random_datagrams_on_the_port_change_nothing() {
     let world = World::new(|_| {});
     let socket = std::net::UdpSocket::bind(any_port()).unwrap();
     // Bytes without a pattern, some shaped like first packets of QUIC, of every length.
@@ -26,7 +26,7 @@ fn noise_on_the_port_changes_nothing() {
 /// With a ticket of an earlier connection a client could send requests before the handshake, and whoever
 /// records its first packets could send them again.
 #[test]
-fn nothing_is_said_before_the_handshake_is_over() {
+fn no_application_data_is_sent_before_the_handshake_completes() {
     let world = World::new(|_| {});
     let config = bare::quic(world.tls(world.shown("eve"), CLIENT));
     let connecting =
@@ -44,7 +44,7 @@ fn nothing_is_said_before_the_handshake_is_over() {
 /// A connection stays where it was made: whoever shows up from another address with its packets is not
 /// answered there.
 #[test]
-fn a_connection_does_not_move() {
+fn a_connection_cannot_migrate_to_another_address() {
     let world = World::new(|_| {});
     let (connection, hello) = (world.knock("eve", CLIENT), frame(HELLO, b"hi"));
     world.run(async {
@@ -60,7 +60,7 @@ fn a_connection_does_not_move() {
 /// A middleman in front of the server, who sends every packet of the client twice: once more at the end, all
 /// together, from an address of his own too.
 #[test]
-fn packets_that_are_played_again_do_nothing() {
+fn replayed_packets_have_no_effect() {
     let world = World::new(|_| {});
     let server = world.server.addr;
     let (front, back) = (UdpSocket::bind(any_port()).unwrap(), UdpSocket::bind(any_port()).unwrap());

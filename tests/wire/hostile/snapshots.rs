@@ -51,7 +51,7 @@ fn a_snapshot_of_another_length_than_announced_is_not_kept() {
 /// A sender may give up, so an offer that is cut or stalls costs no connection; but it is counted, however
 /// often.
 #[test]
-fn an_offer_that_breaks_off_is_counted() {
+fn a_truncated_snapshot_offer_is_counted() {
     let world = World::new(|plan| plan.limits.snapshot_stall = SHORT);
     let connection = world.peer();
     let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
@@ -68,7 +68,7 @@ fn an_offer_that_breaks_off_is_counted() {
 
 /// What a member says where a snapshot's offer belongs.
 #[test]
-fn a_malformed_offer_costs_a_peer_the_connection() {
+fn a_malformed_snapshot_offer_closes_the_peer_connection() {
     let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());
     let mut flipped = offer.clone();
     flipped[20] ^= 1;
@@ -92,7 +92,7 @@ fn a_malformed_offer_costs_a_peer_the_connection() {
 
 /// A receiver stops the stream before it gives its reason, and the two may arrive in separate packets.
 #[test]
-fn a_refusal_that_follows_the_stop_of_the_stream_is_heard() {
+fn a_snapshot_refusal_that_follows_the_stream_stop_still_reaches_the_sender() {
     let world = World::new(|_| {});
     let connection = world.peer();
     let (report, reports) = std::sync::mpsc::channel();

@@ -31,7 +31,7 @@ fn sent<F: Future + Send>(future: F) -> F {
 fn shared<T: Clone + Send + Sync + std::fmt::Debug + 'static>(_: &T) {}
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_call_on_a_node_and_from_outside() {
+async fn every_released_call_works_on_a_node_and_from_a_remote_client() {
     let started = Nodes::start(3).await;
     let mut nodes: Vec<Node> = started.running.into_values().map(|member| member.node).collect();
     // A node dereferences to its client.
@@ -176,7 +176,7 @@ async fn looks(node: &Node) {
 
 /// From outside, with one member down, so that a write is left without an answer.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_write_without_an_answer_is_resolved() {
+async fn a_write_without_a_response_can_be_resolved_later() {
     let mut nodes = Nodes::start(3).await;
     nodes.shutdown(3).await;
     let addresses = nodes.configs[&1].peers.clone();

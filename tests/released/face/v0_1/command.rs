@@ -35,7 +35,7 @@ const FLAGS: &[(&str, &str)] = &[
 ];
 
 #[test]
-fn every_flag_is_there() {
+fn every_released_flag_is_still_accepted() {
     for (command, flags) in FLAGS {
         let help = raftmap(&[]).args(command.split(' ')).arg("--help").output().unwrap();
         let help = String::from_utf8(help.stdout).unwrap();
@@ -130,7 +130,7 @@ const OFFLINE: &[(&str, i32, &str)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_ends_and_answers_as_before() {
+async fn every_released_command_keeps_its_exit_code_and_output() {
     let folder = directories::unpack();
     let mut cluster = ALONE.cluster(folder.path());
     start_all(&mut cluster, &Program::current(), &[]).await;

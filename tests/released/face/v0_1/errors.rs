@@ -37,7 +37,7 @@ fn may_have_happened(error: &Error) -> bool {
 }
 
 #[test]
-fn an_error_of_a_call_can_be_made_and_told_apart() {
+fn released_call_errors_can_be_constructed_and_matched() {
     let (deadline, server) = (Duration::from_secs(1), "127.0.0.1:1".parse().unwrap());
     for error in [
         Error::NoAnswer { deadline },
@@ -58,7 +58,7 @@ fn an_error_of_a_call_can_be_made_and_told_apart() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_silent_gives_no_answer() {
+async fn a_call_to_a_silent_server_fails_with_no_answer() {
     let silent = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
     let (server, timeout) = (silent.local_addr().unwrap(), Duration::from_millis(300));
     let status = raftmap::admin::status(server, &ConnectOptions::default(), timeout).await.unwrap_err();
@@ -68,7 +68,7 @@ async fn a_server_that_is_silent_gives_no_answer() {
 }
 
 #[tokio::test]
-async fn a_clerk_that_cannot_be_made_says_why() {
+async fn a_failed_client_connect_returns_the_released_error_variants() {
     assert!(matches!(Clerk::connect(&[], &ConnectOptions::default()), Err(ConnectError::NoServers)));
     let beyond = ["192.0.2.1:7001".parse().unwrap()];
     match Clerk::connect(&beyond, &ConnectOptions::default()).unwrap_err() {
@@ -83,7 +83,7 @@ async fn a_clerk_that_cannot_be_made_says_why() {
 }
 
 #[tokio::test]
-async fn a_node_that_does_not_start_says_why() {
+async fn a_failed_node_start_returns_the_released_error_variants() {
     let dir = tempfile::tempdir().unwrap();
     let config = |dir: &std::path::Path| support::node_config(1, dir, support::free_address());
     let mut wrong = config(dir.path());
@@ -118,7 +118,7 @@ async fn a_node_that_does_not_start_says_why() {
 
 /// Why a node stopped by itself: all of the reasons there are.
 #[test]
-fn a_fault_can_be_matched_in_full() {
+fn the_released_fault_enum_can_be_matched_exhaustively() {
     let index = raftmap::storage::types::Index(7);
     let term = raftmap::storage::types::Term(2);
     for fault in [

@@ -42,7 +42,7 @@ fn words(error: &IdentityError) -> String {
 }
 
 #[test]
-fn identities_are_made_and_read() {
+fn the_released_api_creates_and_loads_identities() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name);
     let cluster: ClusterId = raftmap::net::new_cluster(&path("ca")).unwrap();
@@ -71,7 +71,7 @@ fn identities_are_made_and_read() {
 }
 
 #[tokio::test]
-async fn a_relay_makes_weather() {
+async fn the_released_relay_api_duplicates_and_drops_datagrams() {
     let target = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let relay = Relay::bind("127.0.0.1:0".parse().unwrap(), target.local_addr().unwrap(), 7).await.unwrap();
     assert_eq!(relay.target(), target.local_addr().unwrap());
@@ -101,7 +101,7 @@ async fn a_relay_makes_weather() {
 }
 
 #[test]
-fn frames_are_made_and_read() {
+fn the_released_api_encodes_and_decodes_frames() {
     let parts = [Bytes::from_static(b"in "), Bytes::from_static(b"parts")];
     let header = frame::header(frame::FIRST_USER_KIND, &parts).unwrap();
     let mut decoder = Decoder::new(16..=16, 100);
@@ -238,7 +238,7 @@ impl Pair {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_transport_of_ones_own() {
+async fn an_application_can_use_the_released_transport_api_directly() {
     let dir = tempfile::tempdir().unwrap();
     let ca = dir.path().join("ca");
     raftmap::net::new_cluster(&ca).unwrap();
@@ -290,7 +290,7 @@ async fn ask(server: SocketAddr, identity: Identity) {
 
 /// Those that can be matched in full.
 #[test]
-fn errors_keep_their_variants() {
+fn released_transport_errors_keep_their_variants() {
     let address: SocketAddr = "127.0.0.1:1".parse().unwrap();
     let connect = |error: ConnectError| match error {
         ConnectError::Timeout { addr, timeout } => format!("{addr} {timeout:?}"),
@@ -338,7 +338,7 @@ fn errors_keep_their_variants() {
 }
 
 #[test]
-fn limits_have_these_fields() {
+fn transport_limits_keep_their_released_fields() {
     let Limits {
         handshake,
         idle,

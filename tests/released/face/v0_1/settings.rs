@@ -11,7 +11,7 @@ use raftmap::{
 };
 
 #[test]
-fn a_configuration_has_these_fields_and_defaults() {
+fn the_node_config_keeps_its_released_fields_and_defaults() {
     let listen: SocketAddr = "127.0.0.1:7001".parse().unwrap();
     let NodeConfig { id, dir, listen: at, peers, max_raft_state, identity, limits, timing } =
         NodeConfig::new(1, "data", listen);
@@ -54,7 +54,7 @@ fn a_configuration_has_these_fields_and_defaults() {
 
 /// Each refusal by its variant, which an application may match in full.
 #[test]
-fn a_configuration_that_does_not_fit_is_refused_as_before() {
+fn an_invalid_node_config_is_refused_with_the_released_errors() {
     let listen: SocketAddr = "127.0.0.1:7001".parse().unwrap();
     let refused = |change: &dyn Fn(&mut NodeConfig)| {
         let mut config = NodeConfig::new(1, "data", listen);
@@ -83,7 +83,7 @@ fn a_configuration_that_does_not_fit_is_refused_as_before() {
 }
 
 #[test]
-fn a_limit_says_by_how_much() {
+fn a_limit_error_reports_the_size_and_the_limit() {
     let limits = Limits { key_bytes: 3, value_bytes: 4, ..Limits::default() };
     let check = |key: &'static str, value: &'static str| {
         Command::Put { key: key.into(), value: value.into() }.check(&limits)

@@ -112,7 +112,7 @@ fn entry(index: u64) -> Entry {
 }
 
 #[test]
-fn a_log_of_ones_own() {
+fn an_application_can_use_the_released_wal_api_directly() {
     let dir = tempfile::tempdir().unwrap();
     let fs = Counting::default();
     let usual = Options::new(Some(1 << 18), 32 << 10);
@@ -212,7 +212,7 @@ fn looked_at(dir: &Path) {
 }
 
 #[test]
-fn a_snapshot_is_written_sent_and_read() {
+fn the_released_api_writes_sends_and_reads_a_snapshot() {
     let (dir, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let position = Position::new(9, 2);
     let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
@@ -261,7 +261,7 @@ fn a_snapshot_is_written_sent_and_read() {
 }
 
 #[test]
-fn files_have_a_quota_a_lock_and_a_count_of_starts() {
+fn the_released_file_quota_directory_lock_and_boot_counter_still_work() {
     let dir = tempfile::tempdir().unwrap();
     let fs = Quota::new(OsFs, 100);
     let file = fs.persist(fs.temp(dir.path()).unwrap(), &dir.path().join("a")).unwrap();
@@ -282,7 +282,7 @@ fn files_have_a_quota_a_lock_and_a_count_of_starts() {
 }
 
 #[test]
-fn a_log_that_refuses_says_why() {
+fn a_failed_wal_open_returns_the_released_error_variants() {
     let words = |error: StoreError| match error {
         StoreError::Io { op, path, offset, source } => format!("{op} {path:?} {offset} {source}"),
         StoreError::Failed { first } => first,

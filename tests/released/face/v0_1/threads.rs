@@ -19,7 +19,7 @@ fn compared<T: Clone + Eq + Send + Sync + Debug + 'static>() {}
 fn copied<T: Copy + Eq + Send + Sync + Debug + 'static>() {}
 
 #[test]
-fn types_keep_what_they_can() {
+fn released_types_keep_their_send_sync_clone_and_copy_impls() {
     shared::<(Node, Pending, Error)>();
     shared::<(StartError, OpenError, StoreError)>();
     shared::<(Peers, Relay, Recovered, SealedSegment)>();

@@ -27,7 +27,7 @@ async fn start(dir: &Path) -> (Node, SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_calls_on_the_map_do_what_they_did() {
+async fn released_map_calls_behave_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let (node, _) = start(dir.path()).await;
     let clerk = node.with_deadline(DEADLINE);
@@ -177,7 +177,7 @@ async fn a_job_is_mapped_and_reduced() {
 }
 
 #[test]
-fn constants_keep_their_values() {
+fn released_constants_keep_their_values() {
     assert_eq!((mapreduce::FOLDER, mapreduce::NODE, mapreduce::TRIES), (".raftmap", "node", 3));
     assert_eq!((storage::DAMAGED, storage::fs::LOCK), ("damaged", "LOCK"));
     assert_eq!((storage::boots::LOST, storage::snapshot::ROSTER_MAX), (1 << 32, 32 << 10));

@@ -159,7 +159,7 @@ const OFFLINE_CALLS: &[Call] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_on_the_map_end_and_answer_as_before() {
+async fn map_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_2::unpack();
     let cluster = after(folder.path(), FILES, MAP_CALLS).await;
     let call = |words: &str| operator(&cluster, folder.path(), words);
@@ -170,7 +170,7 @@ async fn calls_on_the_map_end_and_answer_as_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_on_the_cluster_end_and_answer_as_before() {
+async fn cluster_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_2::unpack();
     let cluster = after(folder.path(), FILES, CLUSTER_CALLS).await;
     bench(&cluster, folder.path(), "--op add --clients 1 --keys 2", BENCH_FIELDS);
@@ -189,7 +189,7 @@ async fn calls_on_the_cluster_end_and_answer_as_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_lock_ends_with_3_and_a_stopped_node_is_unreachable() {
+async fn a_lost_lock_exits_with_code_3_and_a_stopped_node_is_reported_unreachable() {
     let folder = v0_2::unpack();
     let mut cluster = after(folder.path(), FILES, &[]).await;
     let call = |command, words| run(command, folder.path(), words);
@@ -204,7 +204,7 @@ async fn a_lost_lock_ends_with_3_and_a_stopped_node_is_unreachable() {
 }
 
 #[test]
-fn a_node_without_arguments_keeps_its_data_where_it_did() {
+fn serve_without_arguments_keeps_its_default_data_directory() {
     for (variable, place) in [("HOME", ".local/state/raftmap/data"), ("XDG_STATE_HOME", "raftmap/data")] {
         let folder = tempfile::tempdir().unwrap();
         let address = free_address().to_string();
@@ -230,7 +230,7 @@ fn a_node_without_arguments_keeps_its_data_where_it_did() {
 }
 
 #[test]
-fn commands_on_files_end_and_answer_as_before() {
+fn file_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_2::unpack();
     for file in fs::read_dir(folder.path().join("members/node-2")).unwrap() {
         let path = file.unwrap().path();

@@ -81,7 +81,7 @@ fn every_subcommand_and_flag_is_accepted() {
 }
 
 #[test]
-fn help_hides_no_wrong_subcommand_flag_or_value() {
+fn the_help_flag_does_not_mask_a_wrong_subcommand_flag_or_value() {
     for words in ["member nonsense", "serve --nonsense", "serve --roll-call nonsense", "completions nonsense"]
     {
         assert_eq!(exit_code(&format!("{words} --json --help")), Some(2), "{words}");

@@ -126,7 +126,7 @@ const SCRIPT: &str = "
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_answers_as_before() {
+async fn every_released_redis_command_replies_as_before() {
     let folder = v0_2::unpack();
     let password = folder.path().join("password");
     fs::write(&password, "secret\n").unwrap();

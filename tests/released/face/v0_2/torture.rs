@@ -25,7 +25,7 @@ const TALLY: &str = "next_seed=8 runs=1 passed# seconds# cycles# processes_kille
 const HISTORY: &str = "client# operation$ key$ value invoked_ns# returned_ns result index";
 
 #[test]
-fn torture_reports_as_before() {
+fn torture_keeps_its_released_report_format() {
     let folder = tempfile::tempdir().unwrap();
     let words = "torture --json --minutes 0.2 --clients 2 --faults kill --seed 7 --history history --tally tally --dir run";
     let mut command = raftmap(&[]);

@@ -15,7 +15,7 @@ use support::{DEADLINE, eventually, finishes, free_address, node_config};
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[test]
-fn a_private_map_does_what_it_did_without_async() {
+fn the_released_blocking_api_of_a_private_map_behaves_as_before() {
     let dir = tempfile::tempdir().unwrap();
     let map = Map::open(dir.path()).unwrap().with_deadline(DEADLINE);
     assert!(map.is_empty().unwrap());
@@ -116,7 +116,7 @@ async fn a_cluster_is_bootstrapped_monitored_and_restricted() {
 }
 
 #[test]
-fn constants_keep_their_values() {
+fn released_constants_keep_their_values() {
     use storage::names::{CLUSTER, COMMIT, FENCED, PEERS};
     assert_eq!([CLUSTER, COMMIT, FENCED, PEERS], ["CLUSTER", "COMMIT", "FENCED", "PEERS"]);
     assert_eq!(storage::types::SPAN_MAX, 256);

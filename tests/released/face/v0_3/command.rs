@@ -97,7 +97,7 @@ const OFFLINE_CALLS: &[Call] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn calls_end_and_answer_as_before() {
+async fn subcommands_keep_their_exit_codes_and_output() {
     let temp = v0_3::unpack();
     let folder = temp.path();
     fs::write(folder.join("zipped.env.gz"), GZIPPED).unwrap();
@@ -164,7 +164,7 @@ async fn a_node_waits_for_init_and_notifies_its_service_manager() {
 }
 
 #[test]
-fn commands_on_files_end_and_answer_as_before() {
+fn file_subcommands_keep_their_exit_codes_and_output() {
     let folder = v0_3::unpack();
     for (words, code, fields) in OFFLINE_CALLS {
         let mut command = raftmap(&["--json"]);

@@ -72,7 +72,7 @@ fn every_subcommand_and_flag_is_accepted() {
 
 /// The help shows the value of each variable that the command reads.
 #[test]
-fn every_variable_of_serve_is_read() {
+fn serve_reads_every_released_environment_variable() {
     let variables =
         Vec::from_iter(SERVE_VARIABLES.split(' ').map(|name| (format!("RAFTMAP_{name}"), "mark")));
     let help = raftmap(&["serve", "--help"]).envs(variables.clone()).output().unwrap().stdout;

@@ -24,7 +24,7 @@ const CLUSTER_FIELDS: &str = "node=1 ready not_ready cluster_id$ nodes.1.id=2 hi
     history.0.reads_per_s# history.0.write_ms history.0.read_ms history.0.sync_ms";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_path_and_metric_is_served() {
+async fn every_released_http_path_and_metric_is_served() {
     let folder = v0_3::unpack();
     let mut cluster = v0_3::cluster(folder.path(), MEMBERS);
     let mut serve = raftmap(&["serve", "--exit-with-stdin"]);

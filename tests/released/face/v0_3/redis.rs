@@ -55,7 +55,7 @@ const SCRIPT: &str = "
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_command_answers_as_before() {
+async fn every_released_redis_command_replies_as_before() {
     let folder = v0_3::unpack();
     let (cluster, _data) = play(folder.path(), FLAGS, SCRIPT).await;
     let found = cluster.clerk().get_many(["zero/a", "one/a"]).await.unwrap().1;
@@ -63,7 +63,7 @@ async fn every_command_answers_as_before() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn scripts_can_be_turned_off() {
+async fn redis_scripts_can_be_turned_off() {
     let folder = v0_3::unpack();
     play(folder.path(), &["--redis-no-scripts"], "\n    EVAL return(1) 0 -> -ERR…\n    QUIT -> +OK").await;
 }

@@ -23,7 +23,7 @@ use super::super::steps;
 const ROUNDS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn make() {
+async fn make_the_stored_fixtures_of_release_0_1() {
     let folder = tempfile::tempdir().unwrap();
     let released = std::env::var_os("RELEASED_0_1");
     let program = released.as_ref().map_or_else(Program::current, Program::at);

@@ -11,23 +11,23 @@ use super::fixtures::v0_1::{KINDS, contents_of, unpack, zeros};
 use super::operate::{pairs, start_all, stop_all};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_log_in_several_files_opens_whole() {
+async fn a_released_log_of_several_segments_opens_with_all_its_data() {
     opens_whole(KINDS[0]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_and_the_entries_behind_it_open_whole() {
+async fn a_released_snapshot_and_its_later_entries_open_with_all_their_data() {
     opens_whole(KINDS[1]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_directories_of_three_members_open_whole() {
+async fn the_released_directories_of_three_members_open_with_all_their_data() {
     opens_whole(KINDS[2]).await;
 }
 
 /// A node and its clients look where those of 0.1.0 did: those of the same authority are believed.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_development_identity_is_found_where_it_was() {
+async fn the_development_identity_is_found_at_its_released_path() {
     for (variable, place) in [("HOME", ".local/state/raftmap/dev"), ("XDG_STATE_HOME", "raftmap/dev")] {
         let folder = unpack();
         let place = folder.path().join(place);

@@ -24,7 +24,7 @@ use super::super::steps;
 const HOUR: Duration = Duration::from_secs(3_600);
 
 #[tokio::test(flavor = "multi_thread")]
-async fn make() {
+async fn make_the_stored_fixtures_of_release_0_2() {
     let folder = tempfile::tempdir().unwrap();
     let released = std::env::var_os("RELEASED_0_2");
     let program = released.as_ref().map_or_else(Program::current, Program::at);

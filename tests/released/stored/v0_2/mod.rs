@@ -14,7 +14,7 @@ use super::fixtures::v0_2::{self, ALONE, BACKUP, EXPIRING, EXPORT, IDS, MEMBERS,
 use super::operate::{pairs, start_all, stop_all, with_membership};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_directories_of_a_cluster_with_replaced_members_open_whole() {
+async fn the_released_directories_of_a_cluster_with_replaced_members_open_with_all_their_data() {
     let (folder, written) = (v0_2::unpack(), v0_2::contents());
     let mut cluster = MEMBERS.cluster(folder.path());
     verify(&cluster);
@@ -37,26 +37,26 @@ async fn the_directories_of_a_cluster_with_replaced_members_open_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_restored_from_the_backup() {
+async fn a_cluster_is_restored_from_the_released_backup() {
     let folder = v0_2::unpack();
     restores(folder.path(), [folder.path().join(BACKUP)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_restored_from_the_directories() {
+async fn a_cluster_is_restored_from_the_released_directories() {
     let folder = v0_2::unpack();
     let old = MEMBERS.cluster(folder.path());
     restores(folder.path(), IDS.map(|id| old.node_dir(id))).await;
 }
 
 #[test]
-fn the_backup_is_sound_and_exports_what_the_release_exported() {
+fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() {
     let folder = v0_2::unpack();
     exports_alike(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_2::contents());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_export_is_imported() {
+async fn the_released_export_file_is_imported() {
     let folder = v0_2::unpack();
     let mut cluster = ALONE.cluster(folder.path());
     start_all(&mut cluster, &Program::current(), &[]).await;

@@ -31,7 +31,7 @@ const HOUR: Duration = Duration::from_secs(3_600);
 const SHORT_LOG: u64 = 41 << 10;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn make() {
+async fn make_the_stored_fixtures_of_release_0_3() {
     let (folder, program) = (tempfile::tempdir().unwrap(), V0_3.server());
     let saves = std::env::var_os("SAVE_FIXTURE").is_some();
     steps::issue_identities(folder.path(), &program, LEARNER);

@@ -15,7 +15,7 @@ use super::fixtures::v0_3::{self, ALONE, BACKUP, EXPORT, LEARNER, MEMBERS, PRIVA
 use super::operate::{pairs, start_all, stop_all, ttls, with_membership};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_directories_of_a_cluster_with_spans_a_quota_and_a_learner_open_whole() {
+async fn the_released_directories_with_spans_a_quota_and_a_learner_open_with_all_their_data() {
     let (folder, mut now) = (v0_3::unpack(), v0_3::contents());
     let mut cluster = v0_3::cluster(folder.path(), MEMBERS);
     verify(&cluster);
@@ -58,7 +58,7 @@ async fn replays_each_write_of_a_span(cluster: &Cluster, written: &Contents) {
 }
 
 #[test]
-fn the_killed_private_map_opens_whole() {
+fn the_released_directory_of_a_killed_private_map_opens_with_all_its_data() {
     let (folder, mut now) = (v0_3::unpack(), v0_3::private_contents());
     let dir = folder.path().join(PRIVATE);
     let open = |wanted: &Contents| {
@@ -78,13 +78,13 @@ fn the_killed_private_map_opens_whole() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_restored_from_the_backup() {
+async fn a_cluster_is_restored_from_the_released_backup() {
     let folder = v0_3::unpack();
     restores(folder.path(), [folder.path().join(BACKUP)]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_restored_from_the_directories() {
+async fn a_cluster_is_restored_from_the_released_directories() {
     let folder = v0_3::unpack();
     let old = MEMBERS.cluster(folder.path());
     restores(folder.path(), old.ids().into_iter().map(|id| old.node_dir(id))).await;
@@ -101,13 +101,13 @@ async fn restores(folder: &Path, sources: impl IntoIterator<Item = PathBuf>) {
 }
 
 #[test]
-fn the_backup_is_sound_and_exports_what_the_release_exported() {
+fn the_released_backup_verifies_and_exports_the_same_pairs_as_the_release_did() {
     let folder = v0_3::unpack();
     exports_alike(&folder.path().join(BACKUP), &folder.path().join(EXPORT), &v0_3::contents());
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_export_is_imported_with_its_ttls() {
+async fn the_released_export_file_is_imported_with_its_ttls() {
     let (folder, written) = (v0_3::unpack(), v0_3::contents());
     let mut cluster = ALONE.cluster(folder.path());
     start_all(&mut cluster, &Program::current(), &[]).await;

@@ -14,7 +14,7 @@ use super::super::fixtures::contents::Contents;
 use super::super::fixtures::v0_3::{self, LEARNER, MEMBERS, PRIVATE, VOTERS};
 
 #[test]
-fn each_member_has_spans_in_a_recycled_segment_a_quota_and_the_learner() {
+fn the_fixture_of_each_member_has_spans_in_a_recycled_segment_a_quota_and_a_learner() {
     let (folder, written) = (v0_3::unpack(), v0_3::contents());
     let cluster = MEMBERS.cluster(folder.path());
     assert!(written.members.keys().eq(&VOTERS) && written.learners.keys().eq(&[LEARNER]));
@@ -59,7 +59,7 @@ fn each_member_has_spans_in_a_recycled_segment_a_quota_and_the_learner() {
 }
 
 #[test]
-fn the_private_map_has_spans_and_ttls() {
+fn the_fixture_of_the_private_map_has_spans_and_ttls() {
     let (folder, written) = (v0_3::unpack(), v0_3::private_contents());
     let dir = folder.path().join(PRIVATE);
     has_spans_of(&dir, &written, "span/");
