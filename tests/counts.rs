@@ -1,5 +1,5 @@
-//! What a put costs while many are in flight. The ratios depend on the scheduler and on elections, so the test that bounds them
-//! has the prefix `timed_`, and runs alone on a quiet machine. It is here because it needs this allocator.
+//! The cost of a put while many are in flight. The ratios depend on the scheduler and on elections, so the test that bounds
+//! them has the prefix `timed_`, and runs alone on a quiet machine. It is here because it needs this allocator.
 
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that cannot go on ends there")]
 

@@ -1,9 +1,8 @@
-//! Whole clusters in a world of their own: one thread, one seed, no clock but the world's. Real replicas,
-//! real logs and snapshots on model disks that crash, real clerks; the network, the time and what goes wrong
-//! are drawn from the seed.
+//! Deterministic simulation of whole clusters, on one thread and a simulated clock. Replicas, logs, snapshots and clients are
+//! the real ones, on model disks that crash. The seed determines the network, the timing and the faults.
 //!
-//! First everything goes wrong that the seed allows, and nothing may ever be false. Then the faults stop, and
-//! within bounded time everything must come right. What clients saw is judged at the end.
+//! First the seed's faults are injected, and every safety invariant must hold. Then the faults stop, and the cluster must
+//! converge within a bounded time. The clients' history is checked at the end.
 //!
 //! A failure prints the command that shows it again: `RAFTMAP_SEED=n cargo slow --test sim NAME`; with
 //! `RAFTMAP_SHRINK=1` also the least of it that still fails. `RAFTMAP_SEEDS=n` runs more.
@@ -53,7 +52,7 @@ fn random_worlds_keep_all_invariants_under_random_faults() {
     let tally = seeds("random_worlds_keep_all_invariants_under_random_faults", ENOUGH, drawn);
     tally.print();
     if tally.worlds >= ENOUGH {
-        // What so many worlds did not meet, they show nothing about.
+        // A branch that none of these worlds reached is untested.
         let missed: Vec<_> = tally.missed(marks::USUAL.iter().copied()).collect();
         assert!(missed.is_empty(), "never met: {missed:?}");
     }
@@ -200,11 +199,11 @@ fn seeds_that_once_found_membership_bugs_still_pass() {
     }
 }
 
-/// Seeds of long runs that found something, or a neighbour where the seed makes another world by now, and
-/// what of it they still meet: late refusals that named a sound follower as regressed (again when they came
-/// seconds late), or kept it waiting; a clerk that never left a silent server; leaders without room that did
-/// not see their disk hang; a full follower that was sent little; damage found after the last fault; a
-/// chore's failure heard of late; a session table that stayed full. The long ones only begin.
+/// Seeds of long runs that found a bug, or a neighbour if the seed now gives another world, each with a mark that it must still
+/// reach. The bugs: late rejections that reported a healthy follower as regressed (again when they came seconds late), or kept
+/// it waiting; a client that never left a silent server; leaders without space that did not notice their hung disk; a full
+/// follower that was sent little; damage found after the last fault; a maintenance failure noticed late; a session table that
+/// stayed full. The long worlds run only in part.
 #[test]
 fn seeds_that_once_found_bugs_still_pass() {
     const FOUND: [(u64, Option<u64>, &str); 12] = [
@@ -222,8 +221,8 @@ fn seeds_that_once_found_bugs_still_pass() {
         (10_001_906, Some(2_000), "a refusal raised a doubt"),
     ];
     let others = FOUND.iter().filter(|(seed, until, met)| {
-        // Links and bounds were alike then, connections did not break by themselves, inboxes had room, and
-        // nobody was asked to stop.
+        // At that time links and bounds were uniform, connections did not break at random, inboxes had room, and there were no
+        // graceful stops.
         let without = ["uneven", "broken", "inbox", "bounds", "leaving"].map(str::to_owned).into();
         let less = Less { until: *until, without, ..Less::default() };
         let report = World::new(less.of(Setup::fixed(*seed))).to_the_end();
@@ -243,7 +242,7 @@ fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
         let report = World::run(Setup::fixed(seed).on_slow_disks());
         assert!(report.marks.contains_key("a leader was elected"), "seed {seed}");
     }
-    // Healthy disks make no leader step down. On the slowest, more than one election may be in vain.
+    // Healthy disks make no leader step down. On the slowest, more than one election may fail.
     for seed in 0..12 {
         let mut setup = Setup::fixed(seed).on_slow_disks();
         (setup.faults, setup.net.loss, setup.net.late) = (Faults::none(), 0, 0);
@@ -252,7 +251,7 @@ fn worlds_on_slow_disks_elect_a_leader_and_keep_it() {
     }
 }
 
-/// Without faults everybody gets through, however small the limits and wide the clocks apart.
+/// However small the limits and however large the clock drift.
 #[test]
 fn quiet_worlds_without_faults_serve_every_client_with_few_elections() {
     let quiet = |seed| {
@@ -263,7 +262,7 @@ fn quiet_worlds_without_faults_serve_every_client_with_few_elections() {
     };
     let tally = seeds("quiet_worlds_without_faults_serve_every_client_with_few_elections", 6, quiet);
     tally.print();
-    // One election each, but where a slow disk or a slow network takes longer than somebody's patience.
+    // One election each, unless a slow disk or network exceeds an election timeout.
     let elected = tally.marks["a leader was elected"];
     assert!(elected <= tally.worlds + 2, "{elected} elections in {} worlds", tally.worlds);
 }
@@ -320,7 +319,7 @@ fn a_seed_gives_the_same_simulation_in_two_processes() {
     assert_eq!(different.len(), one.len(), "other seeds make other worlds");
 }
 
-/// The history of a world in a file is the history that was judged, for whoever reads it.
+/// The exported file must hold the same history that the simulator checked.
 #[test]
 fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     let read = |calls: &[Call]| {
@@ -338,7 +337,7 @@ fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
         (history::SEARCHED, verdict.checks.windows.checks),
     ];
     assert!(looked.iter().all(|(name, count)| report.checked[name] == *count), "{looked:?}, {report:?}");
-    // A write that nobody asked for.
+    // A write that no client sent.
     let is_written =
         |call: &Call| matches!((&call.what, &call.end), (What::Append { .. }, End::Written { .. }));
     let place = world.history.iter().position(is_written).expect("an append");
@@ -346,7 +345,7 @@ fn a_history_exported_as_json_lines_gets_the_same_linearizability_verdict() {
     assert!(!read(&world.history).is_clean());
 }
 
-/// What the seeds say that notice it. Without it nothing is wrong with them.
+/// The failure messages of the seeds that detect the planted bug. Without it, the same seeds pass.
 fn noticed(sabotage: Sabotage, seeds: impl Iterator<Item = u64>) -> Vec<String> {
     let notices = |seed, sabotage| {
         let mut setup = Setup::fixed(seed);
@@ -403,7 +402,7 @@ fn the_simulator_detects_reads_without_a_leadership_confirmation() {
     assert!(said.iter().filter(|what| what.contains("read")).count() >= 3, "{said:#?}");
 }
 
-/// What a planted fault needs to show itself is left, and little else.
+/// The shrunk schedule keeps the faults that the planted bug needs, and few others.
 #[test]
 fn a_failing_simulation_shrinks_to_a_short_fault_schedule() {
     let planted = |seed| Setup { sabotage: Some(Sabotage::EarlyDurable), ..Setup::fixed(seed) };
@@ -418,7 +417,7 @@ fn a_failing_simulation_shrinks_to_a_short_fault_schedule() {
     assert!(shrunk.failure.struck.len() <= 2, "{:?}", shrunk.failure.struck);
 }
 
-/// Two of three directories are emptied while the third node is away, as far as the atlas lets them be.
+/// Two of three directories are wiped while the third node is away, as far as the fault atlas permits.
 fn two_of_three_emptied(sabotage: Option<Sabotage>) -> Report {
     let mut setup = Setup::fixed(4);
     (setup.nodes, setup.sabotage, setup.faults, setup.net.loss) = (3, sabotage, Faults::none(), 0);
@@ -433,8 +432,8 @@ fn two_of_three_emptied(sabotage: Option<Sabotage>) -> Report {
     world.to_the_end()
 }
 
-/// What the atlas forbids is what no cluster can bear: done all the same, acknowledged writes are lost, and
-/// that is seen.
+/// The fault atlas forbids damage that no cluster can survive. Without it acknowledged writes are lost, which the checks must
+/// detect.
 #[test]
 fn the_simulator_detects_lost_writes_when_disk_faults_exceed_the_safe_bound() {
     let beyond = || two_of_three_emptied(Some(Sabotage::NoAtlas));
@@ -457,7 +456,7 @@ fn damage_to_every_copy_of_a_record_halts_all_nodes_and_names_the_record() {
         if world.damage_everywhere().is_none() {
             continue;
         }
-        // What was on its way still arrives; then there is nobody.
+        // Messages in flight still arrive. After that, no node responds.
         world.after(until, Event::Silent(None));
         let nodes = world.nodes.len() as u64;
         let report = world.to_the_end();
@@ -467,9 +466,9 @@ fn damage_to_every_copy_of_a_record_halts_all_nodes_and_names_the_record() {
     assert!(halted >= 4, "{halted} worlds had a record in every log");
 }
 
-/// A leader is cut off and goes on writing what nobody else gets; its directory is copied then. Later, when
-/// its log is like the others' again, the copy takes the directory's place. Its leader has counted it up to
-/// the end of the log and tells it of commits there, where it now has other entries.
+/// An isolated leader appends entries that no other member gets, and its directory is copied. Later, when its log matches the
+/// others' again, the copy replaces the directory. The new leader believes that it matches to the end of the log, and sends
+/// commit indexes at which it now has other entries.
 fn set_back_to_another_branch(seed: u64) -> Option<Report> {
     let mut setup = Setup::fixed(seed);
     (setup.nodes, setup.faults, setup.net.loss, setup.net.late) = (3, Faults::none(), 0, 0);

@@ -9,7 +9,7 @@ use std::process::{Child, Command, Stdio};
 use support::{Ended, TIMEOUT, eventually_blocking, free_address, raftmap};
 use tempfile::TempDir;
 
-/// What a user of this machine has.
+/// One user's state directory and default address.
 struct User {
     state: TempDir,
     address: SocketAddr,
@@ -18,7 +18,7 @@ struct User {
 /// A node that runs until it is dropped.
 struct Serving {
     process: Child,
-    /// What it says.
+    /// The file that receives its stderr.
     log: PathBuf,
 }
 
@@ -51,7 +51,7 @@ impl User {
 }
 
 impl Serving {
-    /// What it has said once `words` are among it.
+    /// Waits until the log contains `text`, and returns the log.
     #[track_caller]
     fn says(&self, words: &str) -> String {
         eventually_blocking(words, || {
@@ -109,7 +109,7 @@ fn a_second_serve_names_the_running_node_and_works_with_another_directory_and_ad
     }
     let elsewhere = user.state.path().join("elsewhere").display().to_string();
     let taken = user.run(&["serve", "--dir", &elsewhere]).code(4);
-    // What answers there is named only if it answers within a second: see tests/timed.
+    // The node at that address is named only if it responds within a second: see tests/timed.
     assert!(taken.stderr.contains("has the address") && taken.stderr.contains("--listen"), "{taken:?}");
 
     let other = user.serve(&["--dir", &elsewhere, "--listen", &free_address().to_string()]);

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use support::{Ended, raftmap, run};
 
-/// What two clients did: everything in it can be true.
+/// A linearizable history of two clients.
 fn history() -> Vec<Value> {
     let line = |client: u32, operation: &str, value: Value, invoked: u64, result: Value, index: u64| {
         let returned = invoked + 5;
@@ -26,7 +26,7 @@ fn history() -> Vec<Value> {
     ]
 }
 
-/// The command on these lines, in words and as JSON: one exit code.
+/// Runs `check` on these lines with text and with JSON output. Both must exit with `code`.
 #[track_caller]
 fn check(lines: &str, code: i32) -> (Ended, Ended) {
     let dir = tempfile::tempdir().unwrap();

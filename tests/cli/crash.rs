@@ -1,4 +1,4 @@
-//! Processes that are killed, left behind, or told to stop, under load.
+//! Processes that are killed, lag, or get a signal under load.
 
 use std::fs;
 use std::process::Command;
@@ -26,7 +26,7 @@ async fn killing_all_nodes_and_restarting_them_in_any_order_loses_no_acknowledge
     cluster.wait_equal().await;
 }
 
-/// Once it answers anybody, the one that was started first neither reads nor writes nor leads.
+/// The first node to start responds, but neither reads nor writes nor leads.
 async fn serves_nobody_alone(cluster: &Cluster, id: u64) {
     let status = cluster.status(id).await;
     assert_ne!(status.role, "leader", "node {id} alone");
@@ -66,7 +66,7 @@ async fn a_follower_behind_the_compacted_log_catches_up_by_snapshot() {
     clerk.put("after", "the fall").await.unwrap();
 }
 
-/// A pipe that nobody writes to, in a file's place, is a disk that takes for ever to read.
+/// A FIFO without a writer, in place of a file, models a disk whose reads never return.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_stops_on_a_signal_during_recovery() {
     let mut cluster = Cluster::prepare(1, &[]);

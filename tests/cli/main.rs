@@ -1,5 +1,5 @@
-//! The command as people use it: real processes, real disks, real QUIC. What is asked of it here: its words
-//! and exit codes, and that nothing acknowledged is lost whatever is done to its processes and files.
+//! The command on real processes, disks and QUIC. These tests check its output and exit codes, and that no fault of its
+//! processes or files loses an acknowledged write.
 //!
 //! These tests end within seconds. The longer ones are in `tests/slow`.
 

@@ -1,4 +1,4 @@
-//! What an operator gives as a backup or a data directory is read or named, and is not called damaged.
+//! A file or directory given as a backup or a data directory is either read or identified, and is not reported as damaged.
 
 use std::fs;
 use std::io::{Read, Write};

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::{Clerk, Command, Compared, ConnectOptions, Node, NodeConfig, Scan, StartError};
 use support::{Member, Nodes, WAIT_UNIT, eventually, finishes, free_address};
 
-/// It may ask for any port: who it is to others names the one that it got.
+/// A node that listens on port 0 advertises the port that it was given.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_can_listen_on_an_ephemeral_port() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
@@ -65,8 +65,7 @@ async fn every_call_works_on_every_node() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// A clerk lives on the runtime in which it was made. What is called after that one's end ends at once, and
-/// is not lost in silence.
+/// A client belongs to the runtime in which it was created. Calls made after that runtime has ended fail immediately.
 #[test]
 fn calls_on_a_client_whose_runtime_has_ended_do_not_hang() -> Result<(), Box<dyn Error>> {
     without_its_runtime(tokio::runtime::Runtime::new()?)?;
@@ -93,7 +92,7 @@ fn without_its_runtime(first: tokio::runtime::Runtime) -> Result<(), Box<dyn Err
     })
 }
 
-/// Fault N18: the others work, and the address is dialled with pauses for as long as nobody is there.
+/// Fault N18: the other nodes work, and the address is redialled with backoff until a node listens there.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_client_redials_an_unreachable_address_until_a_node_listens_there() -> Result<(), Box<dyn Error>> {
     let mut nodes = Nodes::prepare(3);
@@ -123,7 +122,7 @@ async fn the_largest_value_goes_through_every_node_and_a_larger_one_is_refused_a
         assert!(matches!(node.put("large", &larger).await, Err(raftmap::Error::TooLarge(_))));
         assert!(matches!(node.get(&larger).await, Err(raftmap::Error::TooLarge(_))));
     }
-    // No cluster takes it: a clerk says so though nobody listens.
+    // No cluster accepts this size, so the client refuses it without a server.
     let nobody = [free_address()];
     let clerk = raftmap::Clerk::connect(&nobody, &raftmap::ConnectOptions::default())?;
     assert!(matches!(clerk.put("large", &larger).await, Err(raftmap::Error::TooLarge(_))));
@@ -218,7 +217,7 @@ fn a_node_whose_runtime_has_ended_has_stopped() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// What still has the port can only let go of it while the next start waits.
+/// The task that still holds the port can only release it while the next start waits.
 #[tokio::test]
 async fn a_node_can_be_restarted_immediately_on_a_single_threaded_runtime() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;
@@ -235,7 +234,7 @@ async fn a_node_can_be_restarted_immediately_on_a_single_threaded_runtime() -> R
     Ok(())
 }
 
-/// Its port is taken before its directory is touched: also where somebody has removed the lock file.
+/// The bind fails before the directory is touched, even if the lock file was removed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_second_start_on_a_directory_in_use_leaves_that_directory_unchanged() -> Result<(), Box<dyn Error>>
 {
@@ -255,7 +254,7 @@ async fn a_second_start_on_a_directory_in_use_leaves_that_directory_unchanged() 
     Ok(())
 }
 
-/// Otherwise a start that comes to nothing leaves a directory behind, or begins a life in one.
+/// Otherwise a failed start would create a directory, or count as a start in an existing one.
 #[tokio::test]
 async fn a_node_binds_its_address_before_it_touches_its_directory() -> Result<(), Box<dyn Error>> {
     let dir = tempfile::tempdir()?;

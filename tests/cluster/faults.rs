@@ -1,4 +1,4 @@
-//! A node whose disk fails or fills up: what it says, what it still does, and what is there afterwards.
+//! A node whose disk fails or fills up: its errors, the calls that still work, and the data that survives.
 
 use std::error::Error;
 

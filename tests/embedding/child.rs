@@ -1,4 +1,4 @@
-//! Runs a part of a test in a process of its own: for what affects a whole process, and for a run that must die.
+//! Runs part of a test in its own process: for process-wide effects, and for a run that must be killed.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -1,4 +1,4 @@
-//! A close reaches every handle and every thread; and the node behind a map can be observed until then.
+//! A close reaches every handle and every thread. Until then, the map's node can be observed.
 
 use std::sync::Barrier;
 use std::time::Duration;

@@ -1,6 +1,7 @@
-//! The crash explorer for a private map. Real nodes run on the model disk, which is crashed after every call that changes it: by a
-//! kill, and by power cuts that lose, keep or tear what was not synced. What is left is opened, and crashed again during that open.
-//! Each time the map must hold all that was acknowledged, nothing of a dead run's leases, and have all its calls at once.
+//! The crash explorer for a private map. Real nodes run on the model disk, which is crashed after every call that changes it:
+//! by a kill, and by power cuts that lose, keep or tear unsynced data. Each resulting disk is opened, and crashed again during
+//! that open. Each time the map must hold every acknowledged write and no lease key of a dead run, and support all calls
+//! immediately.
 //!
 //! By default every kill during the run's open is explored, and a sample of the rest. `RAFTMAP_EXHAUSTIVE=1` explores all;
 //! `RAFTMAP_SEED` picks the sample and the torn sectors. The node's threads may order their calls differently in a replay.
@@ -93,8 +94,8 @@ impl Explorer {
         Ok(photos)
     }
 
-    /// What crashes may leave of `disk` that was not seen before. A sample has one in `kills` of the kills, and one in `cuts` of
-    /// the power cuts.
+    /// The crash states of `disk` that were not seen before. A sample has one in `kills` of the kills, and one in `cuts` of the
+    /// power cuts.
     fn crashes(&mut self, disk: &ModelFs, acked: usize, (kills, cuts): (u64, u64)) -> Vec<(String, ModelFs)> {
         let seed = self.random.next_u64();
         let mut crashes = Vec::new();

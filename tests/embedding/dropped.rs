@@ -1,4 +1,4 @@
-//! A future that is dropped at any of its awaits leaves nothing behind.
+//! A future that is dropped at any of its awaits leaks no resource.
 
 use std::pin::pin;
 use std::task::Poll;

@@ -23,7 +23,8 @@ impl Drop for OnDrop {
 
 thread_local!(static AT_THE_END: RefCell<Option<OnDrop>> = const { RefCell::new(None) });
 
-/// Runs `first` on a new thread, and what that returns in a thread-local's destructor: once before tokio's, and once after.
+/// Runs `first` on a new thread, and the closure that it returns in a thread-local destructor: once before tokio's, and once
+/// after.
 fn at_the_end_of_a_thread<F: FnOnce() + 'static>(dir: &Path, first: impl Fn(&Path) -> F + Sync) {
     for outlives_tokio in [true, false] {
         let run = || {

@@ -1,4 +1,4 @@
-//! A forked child gets errors from what it inherited, harms nothing of its parent's, and can have maps of its own.
+//! Inherited handles fail in a forked child and do not affect the parent. The child can open its own maps.
 
 use std::io::{Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,7 +15,7 @@ use support::DEADLINE;
 use crate::child::isolated;
 use crate::handles::{HOUR, Handles, KINDS, Kind};
 
-/// A forked process that has done its work. It lives until this is dropped.
+/// A forked process that has done its work. It keeps running until this is dropped.
 struct Child(i32);
 
 impl Drop for Child {

@@ -1,6 +1,6 @@
-//! The crash explorer for a private map that outgrows its memory. One run moves to tables, and writes, merges and unlinks them; its
-//! disk is crashed after each call that changes it. What is left must open as the map after some transaction, no earlier than the
-//! last acknowledged one.
+//! The crash explorer for a private map that outgrows its memory. One run moves to tables, and writes, merges and unlinks them;
+//! its disk is crashed after each call that changes it. Each resulting disk must open as the map after some transaction, no
+//! earlier than the last acknowledged one.
 //!
 //! By default a sample is explored; `RAFTMAP_EXHAUSTIVE=1` explores all. The node's threads may order their calls differently in a
 //! replay.

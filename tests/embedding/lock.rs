@@ -1,4 +1,4 @@
-//! The lock on the data directory: who is waited for, and what the error says.
+//! The lock on the data directory: when an open waits for it, and the error if it stays held.
 
 use std::time::Duration;
 

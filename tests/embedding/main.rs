@@ -1,5 +1,5 @@
-//! The map as a library: its directory, its options, and what a program may do to it. Each file's first comment says what it
-//! shows.
+//! The map as a library: its directory, its options, and its behaviour inside an application. Each file's first comment states
+//! its subject.
 
 #![allow(
     clippy::unwrap_used,

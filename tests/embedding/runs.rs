@@ -1,4 +1,4 @@
-//! What one run leaves to the next: a first start that was cut short, sessions, locks, and TTLs by the wall clock.
+//! State that passes from one run to the next: an interrupted first start, sessions, locks, and wall-clock TTLs.
 
 use std::path::Path;
 use std::time::Duration;

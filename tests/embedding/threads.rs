@@ -54,7 +54,7 @@ fn a_blocking_caller_runs_the_replica_unless_it_has_a_deadline() {
     isolated(|dir| {
         let map = Map::open(dir).unwrap();
         let node_sleeps = || sleeps().into_iter().find(|(name, _)| name == "raftmap-node").unwrap().1;
-        // Opening a read snapshot is a request that needs no disk, whose speed would decide who syncs.
+        // Opening a read snapshot needs no disk, whose speed would decide which thread syncs.
         let wake_ups = |map: &Map| {
             let (before, mut snapshots) = (node_sleeps(), Vec::new());
             for _ in 0..100 {

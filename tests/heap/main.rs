@@ -1,4 +1,4 @@
-//! What the map takes of the heap, counted by the allocator. Sessions and whole clusters are in `tests/slow`.
+//! The map's heap usage, counted by the allocator. Sessions and whole clusters are in `tests/slow`.
 
 #![allow(
     clippy::expect_used,

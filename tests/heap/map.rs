@@ -1,6 +1,6 @@
-//! What reads and writes leave behind in a server's memory, counted by the allocator: the memory tests of the
-//! course's single-node key-value lab, by their names there. Values are at most 1 MiB here, so ten of them
-//! stand for one of its 10 MiB. What sessions cost by themselves is in `tests/slow/session_heap.rs`.
+//! The heap that reads and writes retain in a server, counted by the allocator: the memory tests of the course's single-node
+//! key-value lab (MemPut2, MemAppend2, MemPutManyClients, MemGet2, MemGetManyClients). Values are at most 1 MiB here, so ten of
+//! them stand for one of its 10 MiB. The cost of idle sessions is in `tests/slow/session_heap.rs`.
 
 use std::time::Duration;
 
@@ -51,7 +51,7 @@ fn open(map: &mut StateMachine) -> SessionId {
     }
 }
 
-/// The first request of its session, which nobody acknowledges: its reply is kept.
+/// Executes a request whose reply is never acknowledged, so the session keeps the reply.
 fn execute(map: &mut StateMachine, session: SessionId, sequence: u64, command: Command) {
     let owner: Owner = OWNER;
     let outcome = apply(
@@ -83,7 +83,7 @@ fn overwriting_a_key_keeps_only_its_last_value_on_the_heap() {
     assert!((MIB..=MIB + SLACK).contains(&held), "{held} bytes after 100 MiB of puts to one key");
 }
 
-/// Of what an append replaced nothing is there; the course allows one old value for each client.
+/// The course would allow one old value for each client.
 #[test]
 fn appends_keep_no_replaced_values_on_the_heap() {
     if ran_in_own_process() {
@@ -132,7 +132,7 @@ fn put(session: SessionId, sequence: u64, key: u64, value: Bytes) -> Proposal {
     Proposal { at: LogTime(0), request: Request::Write { owner: OWNER, write } }
 }
 
-/// What pairs of 16 and 256 bytes take besides themselves, put in any order, and restored.
+/// The overhead of pairs of 16 and 256 bytes, put in any order, and restored from a snapshot.
 #[test]
 fn pairs_take_little_more_than_their_data() {
     if ran_in_own_process() {
@@ -264,7 +264,7 @@ fn read(world: &mut World, clients: u64) {
     assert_eq!(found.value.len(), MIB);
 }
 
-/// What was read is not kept for those who may ask again.
+/// Read results are not cached for retries.
 #[test]
 fn repeated_reads_of_a_large_value_retain_no_heap() {
     if ran_in_own_process() {

@@ -61,7 +61,7 @@ impl Arena {
         self.nodes[self.nodes.leader().await].with_deadline(DEADLINE)
     }
 
-    /// What a node's transport has counted.
+    /// The counters of a node's transport.
     pub(crate) fn stats(&self, id: u64) -> raftmap::net::Stats {
         self.nodes[id].node.net_stats().expect("it runs")
     }
@@ -76,7 +76,7 @@ impl Arena {
         roles
     }
 
-    /// [`bare::exchange`] with node `to`, under the certificate of `who`. A node's transport has fixed, short timeouts.
+    /// [`bare::exchange`] with node `to`, under the named certificate. A node's transport has fixed, short timeouts.
     pub(crate) async fn exchange<T>(
         &self,
         what: &str,

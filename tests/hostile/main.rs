@@ -1,6 +1,7 @@
-//! Hostile peers against whole nodes: strangers, clients that misbehave, and a member whose certificate is sound but who says
-//! what no member would. During each attack no thread and no task panics, the heap grows by less than 64 MiB (the attackers'
-//! included: they are in this process), and writes go on. `tests/timed/hostile.rs` runs the same attacks with bounds on time.
+//! Hostile peers against whole nodes: strangers, clients that misbehave, and a member with a valid certificate that sends
+//! invalid messages. During each attack no thread and no task panics, the heap grows by less than 64 MiB (including the
+//! attackers, which are in this process), and writes continue. `tests/timed/hostile.rs` runs the same attacks with bounds on
+//! time.
 
 #![allow(
     clippy::unwrap_used,

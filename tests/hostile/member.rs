@@ -1,5 +1,5 @@
-//! A member gone mad: node 1's certificate is sound and its hello is, too, but what it says next no member
-//! could mean. Nodes 2 and 3 go on without it.
+//! A hostile member: node 1 has a valid certificate and hello, and then sends messages that no correct member would. Nodes 2
+//! and 3 continue without it.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -45,7 +45,7 @@ async fn read_frame(recv: &mut RecvStream) -> Option<(u8, Vec<u8>)> {
     Some((header[5], payload))
 }
 
-/// What node 1 would say first: what the others say, under its own name.
+/// The hello of node 1: that of the others, with its own id.
 fn hello(arena: &Arena) -> Hello {
     let cluster = raftmap::net::Identity::load(&arena.path("n1")).unwrap().cluster();
     let members = (1..=3).map(NodeId).collect();
@@ -80,9 +80,9 @@ async fn as_member<T>(arena: &Arena, to: u64, what: &str, mut steps: impl AsyncF
 }
 
 impl Mad {
-    /// Waits until the node has heard all that was said to it: it answers a question behind that, on the same
-    /// stream. `None` where the connection has ended. A leader that is over asks whether an entry is
-    /// there; the answer names the entry, so `question` must be new on this connection.
+    /// Waits until the node has processed all earlier messages, by sending a request after them on the same stream. `None` if
+    /// the connection has ended. The request is a stale leader's append, and its rejection names the entry, so `question` must
+    /// be new on this connection.
     async fn was_heard(&mut self, question: u64) -> Option<()> {
         let prev = Position::new(question, 0);
         let body = Body::Append(Append { number: 1, prev, commit: Index(0), entries: vec![] });
@@ -215,7 +215,7 @@ fn malformed_handshakes_and_notes_close_their_connection() {
     });
 }
 
-/// A member may keep its connection for ever, and its streams: what they hold is bounded by their number.
+/// A member may keep its connection and streams for ever. Their number bounds the memory that they hold.
 #[test]
 fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
     // All streams that a member may have, each with the first bytes of a frame and nothing more.
@@ -232,7 +232,7 @@ fn a_member_that_opens_all_streams_and_sends_nothing_blocks_no_other_traffic() {
             one_way.push(send);
         }
         pause(Duration::from_secs(2)).await;
-        // What it says on its first stream is heard nevertheless.
+        // Messages on its first stream are still processed.
         mad.was_heard(1).await
     };
     under_attack(&[2, 3], async |arena| {
@@ -296,8 +296,8 @@ fn absurd() -> Vec<Message> {
     messages
 }
 
-/// What a term may be is bounded, and so is how far one message may move it: a cluster that was led to the
-/// last term could never elect anybody again.
+/// Terms are bounded, and so is the step by which one message may raise them: a cluster that reached the last term could never
+/// elect a leader again.
 #[test]
 fn extreme_terms_and_indexes_from_a_peer_do_not_disrupt_the_cluster() {
     under_attack(&[2, 3], async |arena| {
@@ -366,11 +366,11 @@ fn messages_with_false_length_fields_close_their_connection() {
     });
 }
 
-/// Snapshots of absurd lengths, and offers that break off: none is taken, and none leaves anything behind.
+/// Snapshots of absurd lengths, and truncated offers: none is installed, and none leaves a file.
 #[test]
 fn snapshots_with_invalid_metadata_are_not_installed() {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
-    // Length by the stream and by the announcement, what is sent of it, and the words of the refusal.
+    // The stream's length, the announced length, the bytes that are sent, and the expected refusal.
     let cases = [
         (u64::MAX, u64::MAX, 100_000, "18446744073709551615 bytes"),
         (1 << 63, 1 << 63, 100_000, "9223372036854775808 bytes"),
@@ -401,8 +401,7 @@ fn snapshots_with_invalid_metadata_are_not_installed() {
             let said = String::from_utf8_lossy(&said);
             assert!(kind == SNAPSHOT_REFUSE && said.contains(words), "{words}: kind {kind}, {said}");
         }
-        // What one transfer left is dropped with the next offer: at most one unfinished file, and none in the
-        // end.
+        // The next offer removes the previous transfer's file: at most one temporary file exists, and none at the end.
         let is_clean =
             async || Some(leavings(arena, 2)).filter(|files| !files.is_empty()).map_or(Ok(()), Err);
         eventually("no file of a transfer", is_clean).await;
@@ -410,7 +409,7 @@ fn snapshots_with_invalid_metadata_are_not_installed() {
     });
 }
 
-/// What a snapshot that nobody made could leave in a node's directory, whole or unfinished.
+/// The complete or temporary files that a forged snapshot could leave in a node's directory.
 fn leavings(arena: &Arena, id: u64) -> Vec<PathBuf> {
     let absurd = file_name(Position::new(u64::MAX, u64::MAX));
     let mut files = arena.disks[&id].files();

@@ -43,7 +43,7 @@ async fn gets_no_other_stream(connection: &Connection) {
     assert!(!opened, "a client has opened a second stream");
 }
 
-/// First packets that nobody follows up, from many addresses, as if they were forged: their keys fit nothing.
+/// Initial packets from many addresses, with invalid keys and no follow-up, as if they were forged.
 async fn rubbish(target: SocketAddr) {
     let mut state = 7_u64;
     for _ in 0..200 {
@@ -63,9 +63,8 @@ async fn rubbish(target: SocketAddr) {
     }
 }
 
-/// A road to `target` on which handshakes begin and never end: of what comes back it lets through only the
-/// demand to prove that the address is one's own, which a server under load makes before it spends anything.
-/// One client's.
+/// A relay to `target` for one client, on which handshakes begin and never complete. It forwards only the server's Retry
+/// packet, which a server under load sends before it allocates anything.
 async fn dead_end(front: tokio::net::UdpSocket, target: SocketAddr) {
     let back = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
     back.connect(target).await.unwrap();
@@ -140,14 +139,14 @@ fn idle_client_streams_block_no_other_client() {
     });
 }
 
-/// Clients who were let in begin large requests that never end. What they may make the node keep is bounded
-/// for all of them together, and they are given up one after the other.
+/// Admitted clients begin large requests and never finish them. Their total buffered bytes are bounded, and they are
+/// disconnected in turn.
 #[test]
 fn unfinished_requests_block_no_other_client() {
     const CLIENTS: u64 = 12;
     under_attack(&[1, 2, 3], async |arena| {
         let leader = arena.nodes.leader().await;
-        // The largest that there is, but for its last byte. The clients share it: the heap is for what the node keeps.
+        // The largest request, without its last byte. The clients share the buffer, so the heap measures only the node.
         let request = Bytes::from(frame(REQUEST, &vec![7; Limits::default().request_frame]));
         let hoard = async |connection: &Connection| {
             let (mut send, _recv) = greet(connection).await?;
@@ -205,14 +204,14 @@ fn requests_with_extreme_values_get_a_response() {
             if answers.iter().any(is_deposed) { Err(answers) } else { Ok(answers) }
         };
         for Response { id, body } in eventually("a leader's answers", from_a_leader).await {
-            // Reads of what is there, or not, are answered; writes under numbers of no session are not done.
+            // Reads are answered, and writes in unknown sessions are refused.
             assert_eq!(body.is_ok(), id - FIRST >= 5, "{id}: {body:?}");
         }
         assert_eq!(clerk.get("key").await.unwrap().expect("it is there").value, "before");
     });
 }
 
-/// So many answers, behind the hello's.
+/// Reads `count` responses after the server's hello.
 async fn answers(mut recv: RecvStream, count: usize) -> Option<Vec<Response>> {
     let (mut decoder, mut answers) = (Decoder::new(0..=u8::MAX, 4 << 20), Vec::new());
     while answers.len() < count {
@@ -225,7 +224,7 @@ async fn answers(mut recv: RecvStream, count: usize) -> Option<Vec<Response>> {
     Some(answers)
 }
 
-/// What a client may send behind its hello, and the words that its connection ends with.
+/// Malformed bytes that a client may send after its hello, each with the expected close reason.
 fn malformed_requests() -> Vec<(&'static str, Vec<u8>)> {
     let claim = |marker: u8, length: u64| {
         // A put whose key claims this length: id, write, session, numbers, put, then the length in a varint.
@@ -252,8 +251,7 @@ fn malformed_requests() -> Vec<(&'static str, Vec<u8>)> {
     ]
 }
 
-/// A malformed frame costs the connection and is counted; a frame that is sound but no request is answered in
-/// words.
+/// A malformed frame closes the connection and is counted. A valid frame that is not a request gets an error response.
 #[test]
 fn malformed_requests_get_an_error_and_affect_no_other_client() {
     under_attack(&[1, 2, 3], async |arena| {

@@ -21,7 +21,7 @@ const ENTRY: u64 = 36;
 /// Bytes that a command of ours writes, and where: `12;` to `commands`.
 const TOKEN: u64 = 8 + 3;
 
-/// What was said between two moments.
+/// The traffic between two readings.
 fn since(before: Traffic, now: Traffic) -> Traffic {
     Traffic {
         requests: now.requests - before.requests,
@@ -36,7 +36,7 @@ fn messages(said: Traffic) -> u64 {
 }
 
 impl Lab {
-    /// A leader takes a command that nobody may agree on.
+    /// A leader accepts a command that must not commit.
     #[track_caller]
     fn start_in_vain(&mut self, leader: usize, place: u64) {
         let ticket = self.start(leader).expect("it still takes itself for the leader");
@@ -46,15 +46,14 @@ impl Lab {
         assert_eq!(self.place(ticket.sequence), None, "agreed on without a majority");
     }
 
-    /// Nobody answers what was not asked. Since the beginning: an answer may come a moment after what it is
-    /// the answer to.
+    /// Counts from the start of the test, because a reply may come just after its request.
     #[track_caller]
     fn check_answers(&mut self) {
         let all = self.traffic();
         assert!(all.replies <= all.requests, "answers nobody asked for: {all:?}");
     }
 
-    /// These members, and nobody else, hold the commands, right behind as many others.
+    /// Exactly these members hold the commands, at the expected position.
     #[track_caller]
     fn held_in_vain(&mut self, commands: &[u64], behind: u64, holders: [usize; 2]) {
         for (command, expected) in commands.iter().zip(behind + 1..) {
@@ -67,7 +66,7 @@ impl Lab {
         }
     }
 
-    /// So many commands for this member, one right behind the other.
+    /// Proposes `count` commands to this member without waiting.
     fn start_many(&mut self, at: usize, count: usize) -> Vec<u64> {
         (0..count)
             .map(|_| {
@@ -268,7 +267,7 @@ fn rejoin_2b_a_rejoining_leader_discards_its_uncommitted_entries() {
 #[test]
 fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
     const COUNT: usize = 50;
-    /// Of appends, by four members who share few terms with the leader, and miss fifty entries and more.
+    /// Append rejections by four members that share few terms with the leader and lack fifty entries or more.
     const REFUSALS_MAX: u64 = 20;
     each_seed("backup_2b_long_conflicting_logs_are_repaired_with_few_rejections", |seed| {
         let mut lab = Plan::new(seed, 5).start();
@@ -286,7 +285,7 @@ fn backup_2b_long_conflicting_logs_are_repaired_with_few_rejections() {
         (2..=4).for_each(|steps| lab.connect(lab.next(first, steps)));
         lab.agree_often(COUNT, 3);
 
-        // Of those, the leader and one more collect in vain.
+        // Of those, the leader and one follower collect entries that cannot commit.
         let second = lab.one_leader();
         let other = (2..=4).map(|steps| lab.next(first, steps)).find(|at| *at != second).expect("three");
         lab.disconnect(other);

@@ -30,7 +30,7 @@ impl Lab {
         while self.world.step(until) {
             match self.end(call) {
                 End::Unknown => {}
-                // Nobody could be asked.
+                // No server was reachable.
                 End::NotDone => call = self.world.call(clerk, key, what.clone()),
                 end => return end,
             }

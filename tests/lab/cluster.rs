@@ -1,4 +1,4 @@
-//! A cluster that a test drives by hand: time, links, crashes, and what each member says of itself.
+//! A cluster that a test drives step by step: time, links, crashes, and each member's status.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -24,11 +24,11 @@ pub(crate) const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// What the course takes for an election timeout.
+/// The course's election timeout.
 pub(crate) const ELECTION: Duration = millis(1_000);
 /// Looks for a leader, about half a second apart.
 const ROUNDS: u64 = 10;
-/// What a whole test may take, in its own time.
+/// The limit on a test's simulated time.
 const TEST_MAX: Duration = Duration::from_secs(120);
 
 /// See the module's description.
@@ -90,7 +90,7 @@ impl Plan {
         Self { setup }
     }
 
-    /// Bounds the log. Nothing of what is cut stays on the heap: whoever missed it needs a snapshot.
+    /// Bounds the log. No compacted entry stays in memory, so a member that missed one needs a snapshot.
     pub(crate) fn max_raft_state(mut self, bytes: u64) -> Self {
         self.setup.max_raft_state = Some(bytes);
         self.setup.sizes.tail_bytes = 0;
@@ -171,7 +171,7 @@ impl Lab {
         0..self.len()
     }
 
-    /// The member `steps` behind this one, around the circle.
+    /// The member `steps` after this one, wrapping around.
     pub(crate) fn next(&self, at: usize, steps: usize) -> usize {
         (at + steps) % self.len()
     }
@@ -235,7 +235,7 @@ impl Lab {
         self.relink();
     }
 
-    /// Members that are not connected hear nobody, and nobody hears them; clerks neither.
+    /// Cuts every link of the disconnected members, including those to clients.
     fn relink(&mut self) {
         let mut cut = BTreeSet::new();
         let clients = 0..self.world.clients.len();
@@ -254,7 +254,7 @@ impl Lab {
         self.world.links.cut_only(cut);
     }
 
-    /// Only those of equal part hear each other, clerks everybody.
+    /// Members reach only those with the same flag. Clients reach all members.
     pub(crate) fn split(&mut self, part: &[bool]) {
         let pairs = self.all().flat_map(|from| self.all().map(move |to| (from, to)));
         let cut = pairs.filter(|(from, to)| part[*from] != part[*to]);
@@ -317,7 +317,7 @@ impl Lab {
         self.all().for_each(|at| self.restart(at));
     }
 
-    /// All are told to stop, as by SIGTERM: whoever waits is answered. Then they are gone.
+    /// Stops all members as SIGTERM would, which answers every waiting request, and ends their processes.
     pub(crate) fn stop_all(&mut self) {
         self.all().for_each(|at| self.world.push(at, Input::Stop));
         self.run(millis(1));
@@ -326,7 +326,7 @@ impl Lab {
 
     // ---- What they say ----
 
-    /// The one leader among those that are connected, who is the same for all terms but the latest.
+    /// The leader of the latest term among the connected members. No term may have two.
     #[track_caller]
     pub(crate) fn one_leader(&mut self) -> usize {
         for _ in 0..ROUNDS {
@@ -355,7 +355,7 @@ impl Lab {
         }
     }
 
-    /// The term that all who are connected are in.
+    /// The term of the connected members, which must agree.
     #[track_caller]
     pub(crate) fn one_term(&self) -> u64 {
         let connected = self.all().filter(|at| self.connected[*at]);
@@ -387,8 +387,8 @@ impl Lab {
 
     // ---- The end ----
 
-    /// All run and hear each other, and within five seconds all are alike. Then everything is judged: logs,
-    /// disks, maps, and what clerks were told. Returns how much that was.
+    /// Restarts and reconnects all members, which must converge within five seconds. Then checks logs, disks, maps and the
+    /// clients' history, and returns the number of checks.
     #[track_caller]
     pub(crate) fn finish(mut self) -> Checks {
         self.restart_all();

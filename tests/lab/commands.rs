@@ -1,6 +1,5 @@
-//! Commands that a test puts into a member by hand, as if a client of that process had asked, and what became
-//! of them. All are writes of one session; most append their own token to one key, so each member's value is
-//! the order in which it executed them.
+//! Commands that a test submits directly to a member, as an in-process client would, and their outcomes. All are writes of one
+//! session. Most append their own token to one key, so each member's value shows the order in which it applied them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +13,7 @@ use raftmap_sim::tap::SCRIPT;
 
 use crate::cluster::{Lab, millis};
 
-/// What all commands are appended to.
+/// The key to which all commands append.
 pub(crate) const KEY: &[u8] = b"commands";
 /// For a command to be taken and agreed on.
 const AGREE_MAX: std::time::Duration = millis(10_000);
@@ -31,7 +30,7 @@ pub(crate) struct Ticket {
     pub(crate) sequence: u64,
 }
 
-/// The commands that are agreed on, as far as somebody looked.
+/// The committed commands, as of the last update.
 #[derive(Default)]
 pub(crate) struct Agreed {
     /// Entries looked at.
@@ -97,7 +96,7 @@ impl Lab {
         self.propose(at, sequence, Self::token(sequence))
     }
 
-    /// Before the first command: a session, which is an entry too, but nobody's command.
+    /// Opens the session, whose entry does not count as a command.
     pub(crate) fn open_session(&mut self) {
         if self.session.is_some() {
             return;
@@ -210,7 +209,7 @@ impl Lab {
         panic!("command {sequence} is not agreed on by {members} members after {AGREE_MAX:?}");
     }
 
-    /// What each member that runs has executed, in its order: the tokens in its map.
+    /// The tokens that each running member has applied, in order.
     pub(crate) fn executed(&self) -> BTreeMap<usize, String> {
         let value = |at: usize| {
             let life = self.world.nodes[at].life.as_ref()?;
@@ -225,8 +224,8 @@ impl Lab {
         self.executed().into_values().max_by_key(String::len).unwrap_or_default()
     }
 
-    /// Of members that run, each executed a front part of what the furthest one did, each command once; and
-    /// whoever was told that its command was done finds it there.
+    /// Each running member has applied a prefix of the longest sequence, with each command once. Every acknowledged command is
+    /// in that sequence.
     #[track_caller]
     pub(crate) fn check_commands(&self) {
         let longest = self.executed_most();
@@ -250,7 +249,7 @@ impl Lab {
         }
     }
 
-    /// What was said to be done is in the log; a command that was refused each time it was asked for is not.
+    /// Every acknowledged command is in the log, and no command whose attempts were all refused.
     #[track_caller]
     pub(crate) fn check_outcomes(&mut self) {
         self.learn();

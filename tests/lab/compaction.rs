@@ -1,5 +1,4 @@
-//! 2D: the log is cut behind snapshots, stays within its bound, and members that missed what was cut are
-//! refilled.
+//! 2D: snapshots compact the log and keep it within its bound, and lagging members catch up by snapshot.
 
 use raftmap::storage::types::frame_len;
 use raftmap::wire::client::Refusal;
@@ -16,7 +15,7 @@ const COMMAND: u64 = frame_len(48);
 const NO_OP: u64 = frame_len(1);
 const ROUNDS: usize = 30;
 
-/// What happens to the victim of a round.
+/// The fault of a round's victim.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Harm {
     None,
@@ -40,10 +39,9 @@ impl Lab {
         (taken.count(), count)
     }
 
-    /// Right now, on every member that runs. Below the limit a command is taken whole; at it none is, by a
-    /// leader or by those who follow, and only the one no-op of each new leader is let in. A log loses its
-    /// front and its end, and grows at its end alone: so above the limit there is less than one command, and
-    /// the no-ops behind it.
+    /// Checks every running member now. Below the limit, a command is accepted whole. At the limit, leaders and followers
+    /// accept only the no-op of each new leader. A log grows only at its end, so above the limit there is less than one
+    /// command, and the no-ops after it.
     #[track_caller]
     fn check_log(&self) {
         for (at, status) in self.all().filter_map(|at| Some((at, self.status(at)?))) {
@@ -62,7 +60,7 @@ impl Lab {
         assert!(below, "{bytes} bytes of Raft state {ELECTION:?} after the round, {LOG_MAX} are too many");
     }
 
-    /// Of new leaders, behind the last command in this member's log: each is the first entry of its term.
+    /// The no-ops of new leaders after the last command in this member's log. Each is the first entry of its term.
     fn no_ops_at_the_end(&self, at: usize) -> u64 {
         let log = &self.world.nodes[at].shadow.log;
         let last = log.entries.last();
@@ -79,8 +77,7 @@ impl Lab {
     }
 }
 
-/// Thirty rounds: a victim goes, every third time the leader; commands come, to whoever leads then; the
-/// victim is back.
+/// Thirty rounds: a victim fails, every third time the leader; the current leader gets commands; the victim returns.
 fn snapshots(plan: Plan, harm: Harm) {
     let mut lab = plan.start();
     lab.agree_at_last(3);
@@ -185,7 +182,7 @@ fn snapshot_all_crash_2d_all_members_restart_from_their_snapshots() {
     });
 }
 
-/// Whoever restarts from a snapshot still has it when it writes the next thing.
+/// A member that restarts from a snapshot must still have it after its next write.
 #[test]
 fn snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts() {
     each_seed("snapshot_init_2d_a_member_keeps_its_snapshot_over_two_restarts", |seed| {

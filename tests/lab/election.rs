@@ -12,7 +12,7 @@ fn initial_election_2a_one_leader_is_elected_and_keeps_its_term() {
         let term = lab.one_term();
         assert!(term >= 1);
         lab.run(ELECTION * 2);
-        // Nothing has gone wrong, so nobody has a reason to campaign.
+        // Without faults, no member campaigns.
         assert_eq!((lab.one_term(), lab.one_leader()), (term, leader), "the leader changed without a fault");
         lab.finish();
     });

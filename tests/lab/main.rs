@@ -18,15 +18,13 @@
 //! | `scripted`     | 3A and 3B that are stories of their own                   |
 //! | `rsm`          | 4A and 4C                                                 |
 //!
-//! What differs, and why. A new leader writes a no-op, so commands are counted as writes of clients, not as
-//! log indexes. The course counts calls: one is a message that asks and the message that answers it, so we
-//! count those that ask, hold answers to no more than that, and count bytes beside. The course looks at the
-//! log's 2,000 bytes when a round ends. We do too, an election timeout later at most, on every member that
-//! runs; and whenever a command was put in we look for what may stand above them: less than a command, and
-//! new leaders' no-ops. The least bound of Raft state is 1,000 bytes, which is the course's too. Clients
-//! there call back to back all the time, ours for a 25th of it and pause in between: that bounds what there
-//! is to simulate. An answer is not "no leader": it is refused, lost (ask again), or done. A leader without
-//! its majority says "lost" as soon as it knows, where the course's rsm says nothing for as long.
+//! Differences from the course. A new leader writes a no-op, so commands are counted as client writes, not as log indexes. The
+//! course counts RPCs, so we count requests, allow no more replies than requests, and also count bytes. The course checks the
+//! log's 2,000 bytes when a round ends. We do too, at most an election timeout later, on every running member. After each
+//! command we also check the excess over the bound: less than a command, plus the no-ops of new leaders. The smallest bound on
+//! Raft state is 1,000 bytes, as in the course. Its clients call back to back all the time, and ours for a 25th of the time,
+//! which bounds the simulation's work. There is no "no leader" response: a command is refused, lost (to be retried), or done. A
+//! leader without a majority reports "lost" as soon as it knows, where the course's rsm stays silent.
 
 #![allow(
     clippy::panic,

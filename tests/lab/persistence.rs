@@ -1,5 +1,5 @@
-//! 2C: what was promised survives crashes, of one and of all, on good networks and on bad ones. A crash is a
-//! kill, or a power cut that keeps what it likes of all that was not synced.
+//! 2C: acknowledged state survives crashes of one member and of all, on reliable and unreliable networks. A crash is a kill, or
+//! a power cut that keeps an arbitrary part of the unsynced data.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -13,7 +13,7 @@ use crate::seeds::each_seed;
 /// Steps of the long stories.
 const ITERATIONS: usize = 1_000;
 
-/// What went on in one of the long stories.
+/// The events of one long test.
 #[derive(Clone, Copy, Debug)]
 struct Churned {
     elections: u64,
@@ -34,7 +34,7 @@ impl Churned {
     }
 }
 
-/// What went on under all seeds. One of them may be a quiet one; four are not.
+/// The events of all seeds. One seed may be uneventful, but not four.
 #[derive(Default)]
 struct AllChurned(RefCell<Vec<Churned>>);
 
@@ -85,14 +85,14 @@ impl Lab {
         }
     }
 
-    /// Whoever leads is not heard by two of three others any more.
+    /// Cuts about two thirds of the leader's outgoing links.
     fn narrow_leader(&mut self) {
         let Some(leader) = self.all().find(|at| self.leads(*at)) else { return };
         let others: Vec<usize> = self.all().filter(|at| *at != leader && self.dice.below(3) > 0).collect();
         self.cut_only(others.into_iter().map(|at| (End::Node(leader), End::Node(at))).collect());
     }
 
-    /// Gives one command to everybody who runs; its number.
+    /// Submits one command to every running member, and returns its sequence number.
     fn start_everywhere(&mut self) -> u64 {
         let sequence = self.number();
         let members: Vec<usize> = self.all().collect();
@@ -102,7 +102,7 @@ impl Lab {
         sequence
     }
 
-    /// Gives a command to everybody who runs; the last one that took it.
+    /// Proposes a command to every running member, and returns the last member that accepted it.
     fn start_somewhere(&mut self) -> Option<(usize, Ticket)> {
         let members: Vec<usize> = self.all().collect();
         members.into_iter().filter_map(|at| Some((at, self.start(at)?))).last()
@@ -189,8 +189,8 @@ fn persist3_2c_a_restarted_follower_passes_its_entries_to_a_lagging_member() {
 
 /// Entries of an earlier term that lie on a majority are not agreed on for that alone (Raft paper, Figure 8).
 ///
-/// In ours a leader does not reach everybody: if it did, each command would be with a majority before its
-/// leader can die, and there would be nothing to see.
+/// Here a leader does not reach every member. Otherwise each command would be on a majority before its leader can crash, and
+/// the situation would never arise.
 #[test]
 fn figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas() {
     let all = AllChurned::default();
@@ -218,8 +218,8 @@ fn figure_8_2c_an_entry_of_an_earlier_term_is_not_committed_by_counting_replicas
     all.mean_is(Churned { elections: 45, truncated: 10, agreed: 30, overtaken: 0 });
 }
 
-/// Four of each round's commands are given to all members and not waited for: what the network took of them
-/// is asked for again at the end, under the same numbers.
+/// Four of each round's commands are submitted to all members without waiting. Those that the network lost are retried at the
+/// end, with the same sequence numbers.
 #[test]
 fn unreliable_agree_2c_every_command_commits_despite_message_loss() {
     const ROUNDS: usize = 49;
@@ -277,7 +277,7 @@ fn figure_8_unreliable_2c_logs_agree_despite_leader_changes_and_late_messages() 
     all.mean_is(Churned { elections: 6, truncated: 3, agreed: 6, overtaken: 20 });
 }
 
-/// What a client of the churn knows of one of its commands.
+/// A command that a churn client is waiting for.
 struct Noted {
     sequence: u64,
     /// Looks that are left, at these times.

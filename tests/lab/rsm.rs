@@ -1,6 +1,5 @@
-//! 4A and 4C: the layer between Raft and the service. Whoever submits a command gets one answer: its own
-//! result, or that the command was lost on the way. The service is a counter, the length of a value that
-//! every increment appends one byte to.
+//! 4A and 4C: the layer between Raft and the service. A submitted command gets one response: its own result, or that it was
+//! lost. The service is a counter: the length of a value to which every increment appends one byte.
 
 use std::time::Duration;
 
@@ -17,7 +16,7 @@ const COUNTER: &[u8] = b"counter";
 /// For an increment to be done, and for all counters to show it.
 const DONE_MAX: Duration = millis(10_000);
 
-/// What somebody who submitted was told.
+/// The response to a submitted command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Told {
     Nothing,
@@ -107,8 +106,8 @@ impl Lab {
             .collect()
     }
 
-    /// Stops everybody while a hundred commands are on their way: each is told something, within the
-    /// millisecond between the word to stop and the end of the process. The course allows for eleven seconds.
+    /// Stops all members with a hundred commands in flight. Each gets a response in the millisecond between the stop request
+    /// and the exit. The course allows eleven seconds.
     #[track_caller]
     fn stop_all_under_load(&mut self, leader: usize) -> Vec<Ticket> {
         let last = |lab: &Self| lab.status(leader).expect("runs").last.index;
@@ -175,8 +174,7 @@ fn leader_failure_4a_increments_continue_after_the_leader_is_disconnected() {
     });
 }
 
-/// What a leader without a majority is asked is not done, and everybody hears so when it is no leader any
-/// more.
+/// Commands to a leader without a majority are not applied, and each gets a response when it steps down.
 #[test]
 fn leader_partition_4a_a_leader_without_a_majority_applies_no_command() {
     const COUNT: usize = 100;
@@ -195,14 +193,14 @@ fn leader_partition_4a_a_leader_without_a_majority_applies_no_command() {
         lab.run(ELECTION);
         for ticket in &asked {
             let told = lab.told(*ticket);
-            // Ours knows after an election timeout that it leads nobody: that is no success.
+            // The leader steps down after an election timeout, which must not count as success.
             assert!(matches!(told, Told::Nothing | Told::Lost), "{told:?} without a majority");
         }
         assert_eq!(lab.increment(), 2);
         lab.connect(leader);
         lab.run(ELECTION);
         for ticket in asked {
-            // It stood in a log, so nobody may say that it is not done.
+            // The command was in a log, so it must not be reported as not done.
             assert_eq!(lab.told(ticket), Told::Lost, "a second after the network was whole");
         }
         lab.show(2, 3);
@@ -264,8 +262,7 @@ fn shutdown_4a_a_shutdown_under_load_ends_every_waiting_request() {
     });
 }
 
-/// Those who waited before a restart are not taken for those who wait after it, though entries stand at the
-/// same places.
+/// Entries from before and after the restart have the same indexes.
 #[test]
 fn restart_submit_4a_requests_from_before_a_restart_are_not_confused_with_later_requests() {
     const COUNT: u64 = 100;

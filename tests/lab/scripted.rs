@@ -9,8 +9,8 @@ use crate::seeds::each_seed;
 
 /// The course's bound, and our least one.
 const BOUND: u64 = 1_000;
-/// The course's for the mean of an operation: a third of its heartbeat. Ours are 50 ms apart, so whoever
-/// commits by heartbeats alone is too slow here as well.
+/// The course's bound on the mean latency: a third of its heartbeat interval. Ours is 50 ms, so a leader that commits only on
+/// heartbeats is too slow here as well.
 const OPERATION_MAX: Duration = Duration::from_micros(33_300);
 /// For a snapshot of one small pair and one client.
 const SNAPSHOT_MAX: u64 = 500;
@@ -90,7 +90,7 @@ fn unreliable_one_key_3a_concurrent_appends_apply_once_despite_message_loss() {
     });
 }
 
-/// A majority goes on; a minority does nothing at all, and what it was asked is done when all are one again.
+/// The minority's pending calls complete once the partition heals.
 #[test]
 fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing() {
     each_seed("one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing", |seed| {
@@ -130,7 +130,7 @@ fn one_partition_3a_the_majority_progresses_and_the_minority_waits_for_healing()
     });
 }
 
-/// Whoever missed what was cut is refilled, and serves.
+/// The member has missed compacted entries.
 #[test]
 fn snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves() {
     each_seed("snapshot_rpc_3b_a_partitioned_member_catches_up_by_snapshot_and_serves", |seed| {

@@ -1,6 +1,5 @@
-//! The one workload that most service tests are runs of: clients that append to their keys and read them back
-//! for three times five seconds, while the network is bad, parts come and go, and at the end of each time
-//! everybody crashes.
+//! The workload of most service tests: clients append to their keys and read them back in three iterations of five seconds.
+//! Optionally the network is unreliable, partitions come and go, and all members crash after each iteration.
 //!
 //! The course's only partition is one of two random sides, both ways. It is one of six here: the others are
 //! the shapes of the simulated world, often around the leader, in which a client also sees some of the
@@ -17,30 +16,27 @@ use raftmap_sim::net::{SHAPES, Shape};
 
 use crate::cluster::{ELECTION, Lab, Plan, millis};
 
-/// What clients append to besides, where they share all keys.
+/// An extra key to which clients append when they share all keys.
 const JOURNAL: &str = "journal";
 const ITERATIONS: usize = 3;
 const ITERATION: Duration = millis(5_000);
 /// Between two calls of all clients together, on average. The course has none; ours bounds what there is to
 /// simulate.
 const PACE: Duration = millis(8);
-/// For so long, once in so long, whoever has an answer calls again at once, as the course's clients do all
-/// the time.
+/// During a burst each client calls again as soon as it has a response, as the course's clients always do.
 const RUSH: (Duration, Duration) = (millis(10), millis(250));
 /// For a client's last call to end when everything is whole again.
 const LAST_CALL: Duration = millis(20_000);
-/// Calls in five seconds, of all clients together, or they showed nothing: about half of what the slowest of
-/// hundreds of runs did. First without partitions; with them there is less, least of all where the only
-/// client is kept from the leader again and again. On a network that loses messages a call takes two
-/// heartbeats and more.
+/// The fewest calls of all clients in five seconds for a run to count: about half of the slowest of hundreds of runs. The first
+/// figure is without partitions. With them there are fewer, and fewest if the only client is repeatedly cut off from the
+/// leader. On a lossy network a call takes two heartbeats or more.
 const CALLS_LEAST: [u64; 2] = [270, 60];
 const CALLS_LEAST_UNRELIABLE: [u64; 2] = [95, 28];
-/// Of each client in three times five seconds, without loss and with it. Who is kept from the leader in one
-/// of them may do hardly anything there.
+/// For each client over three iterations, without and with loss. A client that is cut off from the leader may do almost nothing
+/// in one of them.
 const CALLS_LEAST_EACH: [u64; 2] = [40, 6];
 
-/// One call in so many begins while another client's is under way: half of what the least of hundreds of runs
-/// did.
+/// One call in this many overlaps another client's: half of the minimum of hundreds of runs.
 const TOGETHER_LEAST: u64 = 14;
 
 /// How many times as long a seed's iterations are.
@@ -72,9 +68,9 @@ pub(crate) const CALM: Workload = Workload {
     random_keys: false,
 };
 
-/// One client and what it knows.
+/// One client and its expectations.
 struct User {
-    /// What its own key must hold; nobody else writes it.
+    /// The expected value of its own key, which no other client writes.
     value: String,
     tokens: u64,
     /// It has begun this iteration by emptying its key.
@@ -94,7 +90,7 @@ struct Run {
     times: u64,
     /// Calls done in this iteration.
     done: u64,
-    /// Who calls next, and when.
+    /// The next call of each client, by time.
     due: BTreeSet<(Duration, usize)>,
     /// Whether a client whose call has ended makes another one.
     open: bool,
@@ -142,7 +138,7 @@ impl Workload {
         }
         run.check_all();
         if self.unreliable {
-            // Else nobody would notice if writes were not told from each other.
+            // Otherwise the check could not detect writes that are confused with each other.
             assert!(run.lab.mark("a write came twice and was answered from its session") > 0);
         }
         let checks = run.lab.finish();
@@ -269,7 +265,7 @@ impl Run {
         } else {
             What::Read
         };
-        // Without puts in between, a value shows the order of what was appended to it.
+        // Without puts in between, a value shows the order of its appends.
         if workload.random_keys && !matches!(what, What::Put { .. }) && lab.dice.permille(200) {
             name = JOURNAL.into();
         }
@@ -288,7 +284,7 @@ impl Run {
                 "a clerk that asks again and again knows in the end: {call:?}"
             );
             if call.end == End::NotDone {
-                // Nobody was reached before the deadline, and nothing was done: the same once more.
+                // No server was reached before the deadline and nothing was done, so retry.
                 self.users[at].call = Some(self.lab.world.call(at, &call.key, call.what));
                 continue;
             }
@@ -323,7 +319,7 @@ impl Run {
             for at in 0..self.users.len() {
                 self.users[at].call = Some(self.lab.world.call(at, &format!("key-{at}"), What::Read));
             }
-            // Each compares what it reads with what it wrote.
+            // Each client compares its reads with its writes.
             self.last_calls();
         }
         match self.workload.max_raft_state {

@@ -1,6 +1,6 @@
-//! Some of the course's service tests, by their names there, on real processes: real disks, real QUIC,
-//! SIGKILL, and for the bad network a relay in front of every node. What clients saw is
-//! judged by the checkers that `raftmap demo` uses. All of them, with all their numbers, are in
+//! Some of the course's service tests on real processes: real disks, real QUIC, SIGKILL, and for the unreliable network a relay
+//! in front of every node. The clients' history is checked as in `raftmap demo`. All of the tests, with the course's full
+//! numbers, are in
 //! `tests/lab`; the runs here are short, unless `RAFTMAP_EXHAUSTIVE` is set.
 
 use std::collections::BTreeMap;
@@ -62,7 +62,7 @@ struct Length {
 }
 
 impl Length {
-    /// What there is time for, or the course's three iterations where `RAFTMAP_EXHAUSTIVE` asks for a long run.
+    /// A short run, or the course's three iterations if `RAFTMAP_EXHAUSTIVE` is set.
     fn of(workload: Workload) -> Self {
         if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() {
             return Self {
@@ -71,7 +71,7 @@ impl Length {
                 partitions: 4,
             };
         }
-        // The second iteration begins with what the crash left.
+        // The second iteration begins on the crashed directories.
         Self { iterations: 2, operations: if workload.bad_network { 60 } else { 200 }, partitions: 2 }
     }
 }
@@ -178,7 +178,7 @@ impl Workload {
     }
 }
 
-/// One relay before each node, for whoever calls it. It knows the others by where they listen.
+/// One relay in front of each node, for all its callers. It recognises other nodes by their listen addresses.
 struct Network(BTreeMap<u64, Relay>);
 
 impl Network {
@@ -243,7 +243,7 @@ impl Network {
     }
 }
 
-/// What clients and the test share.
+/// State shared by the clients and the test.
 #[derive(Default)]
 struct Board {
     stop: AtomicBool,
@@ -265,8 +265,8 @@ impl Board {
     }
 }
 
-/// Chance: another one in each run, or `RAFTMAP_SEED`'s. Processes are not repeated by it, but what is done to
-/// them is.
+/// A generator with a new seed in each run, or `RAFTMAP_SEED`. The seed repeats the faults, but not the scheduling of the
+/// processes.
 struct Dice(u64);
 
 impl Dice {
@@ -302,7 +302,7 @@ impl Client {
         self.clock.fetch_add(1, Ordering::SeqCst)
     }
 
-    /// Calls until it is told to stop: half of them append, as in the course, to keys that all share.
+    /// Calls until it is stopped. As in the course, half of the calls append to shared keys.
     async fn work(mut self, board: Arc<Board>) -> History {
         let breath = if std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some() { Duration::ZERO } else { BREATH };
         while !board.stop.load(Ordering::Relaxed) {
@@ -374,7 +374,7 @@ impl Client {
         self.history.push(Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome })
     }
 
-    /// Gets every key that anybody used, for the last time.
+    /// Reads every key of the history one last time.
     async fn last_gets(mut self, history: &History) -> History {
         let names: Vec<String> =
             history.keys().map(|key: KeyId| String::from_utf8_lossy(history.name(key)).into()).collect();

@@ -1,4 +1,4 @@
-//! What the tests do to a [`Cluster`] of any build, and what they read from it.
+//! Operations on a [`Cluster`] of any build, and readings of its state.
 
 #![allow(dead_code, reason = "two test targets share this file, and each uses a part of it")]
 

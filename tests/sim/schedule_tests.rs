@@ -33,7 +33,7 @@ fn three(seed: u64) -> Setup {
     quiet(seed, 3)
 }
 
-/// Nodes to which nothing happens but what a test does to them, and clients who wait long.
+/// No faults other than those that the test injects, and clients with long deadlines.
 fn quiet(seed: u64, nodes: usize) -> Setup {
     let mut setup = Setup::fixed(seed);
     (setup.nodes, setup.faults) = (nodes, Faults::none());
@@ -114,7 +114,8 @@ fn pausing_a_majority_of_nodes_in_turn_keeps_all_invariants() {
     }
 }
 
-/// Its loop waits for a sync, and its network still answers: once its inbox is full, everybody hears that it is busy.
+/// The follower's replica waits for a sync while its network still responds. Once its inbox is full, every request is refused
+/// as busy.
 #[test]
 fn clients_fail_over_from_a_follower_whose_disk_hangs() {
     for seed in SEEDS {
@@ -142,7 +143,7 @@ fn clients_fail_over_from_a_follower_whose_disk_hangs() {
     }
 }
 
-/// Case P16. Whoever is restarted comes back before the next one goes.
+/// Case P16. Each restarted node returns before the next one stops.
 #[test]
 fn a_rolling_restart_fails_no_call() {
     for seed in SEEDS {
@@ -166,7 +167,7 @@ fn a_rolling_restart_fails_no_call() {
     }
 }
 
-/// As above, and each time it is the leader, in order: it hands over first, so nobody waits for an election
+/// As above, with a graceful stop of the leader each time. It transfers leadership first, so no client waits for an election
 /// timeout.
 #[test]
 fn a_graceful_stop_of_the_leader_costs_no_election_timeout() {
@@ -211,7 +212,7 @@ fn calls_with_a_follower(seed: u64, slowness: u32) -> u64 {
     world.done - done
 }
 
-/// Case D33. The other follower and the leader are a majority: nobody waits for the slow one.
+/// Case D33. The leader and the other follower are a majority, so no commit waits for the slow follower.
 #[test]
 fn a_follower_with_a_slow_disk_does_not_slow_commits() {
     for seed in SEEDS {
@@ -241,8 +242,8 @@ fn delays_below_the_election_timeout_do_not_depose_the_leader() {
     }
 }
 
-/// Case N9. Another cut before the one before it has healed, or right after; the world holds terms to a bound
-/// for each, and at its end everybody must be served.
+/// Case N9. Each partition begins before or just after the previous one has healed. The world bounds the terms for each, and at
+/// its end every client must be served.
 #[test]
 fn a_flapping_partition_causes_a_bounded_number_of_terms_and_heals() {
     let flapping = |seed| {
@@ -257,7 +258,7 @@ fn a_flapping_partition_causes_a_bounded_number_of_terms_and_heals() {
     assert!(tally.marks["the network was cut"] >= 50 * tally.worlds, "{:?}", tally.marks);
 }
 
-/// Case N9, of one follower: with a pre-vote its returns cost nobody a term, however long it was away.
+/// Case N9, for one follower: with pre-vote, its returns raise no term, however long it was away.
 #[test]
 fn a_flapping_follower_does_not_depose_the_leader() {
     for seed in SEEDS {
@@ -282,7 +283,7 @@ fn a_flapping_follower_does_not_depose_the_leader() {
 const BOTH_WAYS: fn(usize, usize) -> [(NetEnd, NetEnd); 2] =
     |a, b| [(NetEnd::Node(a), NetEnd::Node(b)), (NetEnd::Node(b), NetEnd::Node(a))];
 
-/// What a node knows of itself as a member.
+/// A node's Raft status.
 fn raft(world: &World, at: usize) -> Status {
     world.nodes[at].life.as_ref().expect("it runs").replica.raft().status()
 }
@@ -295,8 +296,8 @@ fn isolate_a_follower(world: &mut World) -> (usize, usize) {
     (leader, away)
 }
 
-/// Case N7. Leader and follower do not see each other, the third sees both: nobody is elected, and calls go
-/// on.
+/// Case N7. The leader and a follower are cut off from each other, and the third node reaches both. There is no election, and
+/// calls continue.
 #[test]
 fn a_follower_cut_off_only_from_the_leader_does_not_depose_the_leader() {
     for seed in SEEDS {
@@ -311,8 +312,8 @@ fn a_follower_cut_off_only_from_the_leader_does_not_depose_the_leader() {
     }
 }
 
-/// Case S7. Each write makes a snapshot and purges the log to its end; then nobody writes any more. A
-/// follower that was away finds no entry at all, and still gets everything.
+/// Case S7. Each write triggers a snapshot that compacts the whole log, and then writes stop. A follower that was away finds no
+/// entry at all, and still catches up.
 #[test]
 fn a_follower_behind_a_fully_compacted_log_gets_a_snapshot() {
     for seed in SEEDS {
@@ -325,7 +326,7 @@ fn a_follower_behind_a_fully_compacted_log_gets_a_snapshot() {
         let (leader, away) = isolate_a_follower(&mut world);
         run(&mut world, Duration::from_secs(5));
         world.clients[0].stopped = true;
-        // One large write at a time, until the last of them has left nothing behind.
+        // One large write at a time, until the last has left the log empty.
         let mut until = world.now;
         while raft(&world, leader).snapshot < raft(&world, leader).last.index {
             assert!(until < Duration::from_secs(60), "seed {seed}: the log is never empty");
@@ -349,7 +350,7 @@ fn away_and_back(setup: Setup) -> (World, usize, usize) {
     let (leader, away) = isolate_a_follower(&mut world);
     run_for(&mut world, Duration::from_secs(5));
     world.links.heal();
-    // What is sent to it in bulk takes its time.
+    // Bulk transfers to it are slow.
     world.links.worsen(
         NetEnd::Node(leader),
         NetEnd::Node(away),
@@ -363,13 +364,12 @@ fn away_and_back(setup: Setup) -> (World, usize, usize) {
     (world, leader, away)
 }
 
-/// How far a follower is behind.
+/// The number of entries that a follower lacks.
 fn lag(world: &World, leader: usize, follower: usize) -> u64 {
     raft(world, leader).committed.0.saturating_sub(raft(world, follower).applied.0)
 }
 
-/// A map many times as large as the log's bound: while it is sent, the log behind it is compacted again and
-/// again.
+/// The map is many times as large as the log's bound, so the log is compacted repeatedly during the transfer.
 #[test]
 fn a_large_snapshot_is_sent_only_once_while_writes_continue() {
     for seed in SEEDS {
@@ -426,9 +426,8 @@ fn a_snapshot_transfer_that_overlaps_a_leader_change_keeps_all_invariants() {
     }
 }
 
-/// Case N17. A leader of a term in which it has sent hardly anything to a follower hears that it holds
-/// everything: an answer to its life before, when its log was another one. Nothing may commit by it: the
-/// entries are on one disk.
+/// Case N17. A leader that has sent a follower almost nothing in its term gets an acknowledgement of its whole log: a reply to
+/// its previous process, which had another log. That must commit nothing, because the entries are on one disk.
 #[test]
 fn an_acknowledgement_of_unsent_entries_commits_nothing() {
     for seed in SEEDS {
@@ -456,9 +455,9 @@ fn an_acknowledgement_of_unsent_entries_commits_nothing() {
     }
 }
 
-/// One sync takes a leader's entry to a follower's disk and, behind it, what the next leader put in its
-/// place. The first leader stands still, leads for all it knows, and only then is told that the follower has
-/// its entry. That was true, and commits nothing: whoever had the entry did not vote for the next leader.
+/// One sync writes a leader's entry to a follower's disk, followed by the next leader's replacement. The first leader is
+/// paused, still considers itself leader, and only then gets the follower's acknowledgement. That was true when it was sent,
+/// but commits nothing: the members that had the entry did not vote for the next leader.
 #[test]
 fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
     for seed in SEEDS {
@@ -510,7 +509,7 @@ fn a_late_acknowledgement_of_a_replaced_entry_commits_nothing() {
     }
 }
 
-/// Case P15. A follower dies again and again, right behind its start or when it could have asked for votes.
+/// Case P15. A follower crashes repeatedly, just after its start or when it could have requested votes.
 #[test]
 fn a_crash_looping_follower_does_not_depose_the_leader() {
     const DEATHS: u64 = 50;
@@ -544,8 +543,8 @@ fn a_crash_looping_follower_does_not_depose_the_leader() {
     }
 }
 
-/// Case N6. A leader is heard by everybody and hears no member: it makes room for another one, and has no
-/// part in further elections, neither as long as it is deaf nor when it hears again.
+/// Case N6. A leader can send but receives nothing from members. It steps down, and takes no part in further elections, either
+/// while it is deaf or afterwards.
 #[test]
 fn a_leader_that_receives_no_messages_steps_down_without_an_election_storm() {
     for seed in SEEDS {

@@ -1,4 +1,4 @@
-//! Members whose addresses change: all at once, or one of which the others are not told. And addresses that are wrong.
+//! Members whose addresses change, all at once or one without the others' knowledge; and wrong addresses.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ fn relocate(nodes: &mut Nodes, id: u64) {
     config.peers.clear();
 }
 
-/// Starts a node that is told by name where all nodes are now.
+/// Starts a node with the current addresses of all nodes, as host names.
 async fn spawn(nodes: &mut Nodes, id: u64, protocol: u32) {
     let name = |id| format!("localhost:{}", nodes.address(id).port()).parse().unwrap();
     let named: BTreeMap<u64, Address> = ALL.map(|id| (id, name(id))).into();
@@ -70,7 +70,7 @@ async fn a_member_that_has_moved_finds_the_others() {
     }
 }
 
-/// Nodes 2 and 3 are told only the address of node 1. No node listens at the addresses in their logs.
+/// Nodes 2 and 3 are given only the address of node 1. No node listens at the addresses in their logs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moved_members_that_know_one_current_address_find_each_other() {
     let mut nodes = Nodes::prepare(3);

@@ -1,5 +1,5 @@
-//! What is bounded stays bounded: the log at its smallest and while a member is down, snapshots to one that
-//! fell behind, and what happens at each limit.
+//! Bounds hold: the smallest log, the log while a member is down, snapshots to a lagging member, and the behaviour at each
+//! limit.
 
 use std::error::Error;
 use std::time::Duration;

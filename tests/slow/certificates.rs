@@ -92,7 +92,7 @@ fn node(id: u64, out: &str) -> String {
     format!("cert node --cluster secrets/cluster --id {id} --out {out}")
 }
 
-/// What an error and its causes say.
+/// The messages of an error and its causes.
 fn words(error: &(dyn Error + 'static)) -> String {
     std::iter::successors(Some(error), |error| (*error).source()).map(|error| format!("{error}: ")).collect()
 }
@@ -106,7 +106,7 @@ async fn is_refused<T: std::fmt::Debug>(reason: &str, call: impl AsyncFn(Duratio
     .await;
 }
 
-/// Writes until it is told to stop, and returns how often: each write is acknowledged.
+/// Writes until it is stopped, and returns the count. Every write must be acknowledged.
 fn write_on(clerk: Clerk, stop: Arc<AtomicBool>) -> tokio::task::JoinHandle<raftmap::Result<usize>> {
     tokio::spawn(async move {
         let mut writes = 0;

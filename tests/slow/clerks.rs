@@ -10,11 +10,11 @@ use raftmap::{Clerk, ConnectOptions};
 use support::{DEADLINE, Member, finishes, free_address, node_config};
 
 const CLERKS: usize = 3;
-/// Of each clerk, before it has somebody beside it.
+/// The writes of each client before another client joins it.
 const WRITES: usize = 5;
 
-/// Another cluster begins at the same addresses, with a log of its own. Its sessions have the same names as
-/// the old ones, and nobody may be answered with what another clerk did.
+/// Another cluster bootstraps at the same addresses. Its sessions have the same ids as the old ones, and no client may get
+/// another client's cached reply.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_a_new_cluster_acknowledges_to_clients_of_the_old_cluster_are_applied()
 -> Result<(), Box<dyn Error>> {

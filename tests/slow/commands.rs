@@ -1,4 +1,4 @@
-//! Calls on a cluster: what is printed, and the exit codes.
+//! Subcommands on a cluster: their output and exit codes.
 
 use std::io::Write;
 use std::net::SocketAddr;

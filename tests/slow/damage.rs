@@ -1,5 +1,4 @@
-//! Bits that flip on a disk: found, named, in the same words by `log verify` and `serve`, while the others go
-//! on.
+//! `log verify` and `serve` report a flipped bit with the same message, while the other nodes continue.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,8 +53,7 @@ struct Place {
     offset: usize,
 }
 
-/// A byte in the middle of synced content of each kind of file, by what the command itself says of the
-/// directory.
+/// A byte in the middle of the synced content of each kind of file, located by the command's own dump.
 fn places(dir: &Path) -> Vec<(&'static str, Place)> {
     let dir = dir.display().to_string();
     let files = run(&["log", "verify", "--dir", &dir, "--json"]).code(0).json();

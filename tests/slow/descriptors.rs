@@ -1,5 +1,5 @@
-//! A node that may open few files: it refuses to start in words, serves, or stops as for any failure of its
-//! disk. What it acknowledged is there in any case.
+//! A node with a low limit on open files refuses to start with a message, serves, or stops as for any disk failure. Its
+//! acknowledged writes survive in every case.
 
 use std::process::{Command, Stdio};
 
@@ -8,11 +8,11 @@ use support::{Cluster, Running, eventually};
 
 const ENOUGH: u64 = 64;
 
-/// What became of a node that may open so many files.
+/// The outcome of a start under a limit on open files.
 enum End {
     /// It acknowledged this, and was killed.
     Served(String),
-    /// It ended by itself, with this code and these words.
+    /// It exited by itself, with this code and message.
     Stopped(Option<i32>, String),
 }
 
@@ -28,8 +28,7 @@ async fn with_files(cluster: &Cluster, files: u64) -> End {
     End::Stopped(ended.code, ended.stderr)
 }
 
-/// What the system says of the node's thread for chores: `S` while it waits for one, `R` or `D` while it
-/// works.
+/// The state of the node's segment maintenance thread: `S` while it waits, `R` or `D` while it works.
 fn chores_thread(pid: u32) -> Option<char> {
     let tasks = std::fs::read_dir(format!("/proc/{pid}/task")).unwrap();
     let stats =

@@ -36,7 +36,7 @@ async fn a_node_with_the_directory_of_another_cluster_is_not_admitted() {
     assert_eq!(theirs[3].get("name").await.unwrap().unwrap().value, "theirs");
 }
 
-/// Without its certificate a log opens on this machine alone, for a user who may read its directory anyway.
+/// Without its certificate, a log opens only on loopback, for a user who may read its directory anyway.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_data_directory_opens_on_loopback_after_its_certificate_is_lost()
 -> Result<(), Box<dyn std::error::Error>> {

@@ -1,4 +1,4 @@
-//! What a whole cluster holds of the heap when a load is over.
+//! The heap of a whole cluster after a load.
 
 use std::time::Duration;
 
@@ -37,7 +37,7 @@ async fn settled_heap() -> usize {
     HEAP.current_usage()
 }
 
-/// What a load needed is given back when it is over: queues, windows, the log's end and pending requests.
+/// Queues, windows, the log's tail and pending requests are freed after the load.
 #[test]
 fn the_heap_of_a_cluster_returns_to_its_baseline_after_a_load() {
     if ran_in_own_process() {

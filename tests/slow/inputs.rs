@@ -1,4 +1,4 @@
-//! What people type and feed to the command is read as they mean it, or refused with nothing stored.
+//! The command reads its arguments and input files as intended, or refuses them and stores nothing.
 
 use std::fs;
 

@@ -18,7 +18,7 @@ use support::{
     raftmap,
 };
 
-/// Appends one token after another until it is told to stop; which of them were acknowledged.
+/// Appends tokens until it is stopped, and records which were acknowledged.
 struct Writer {
     stop: Arc<AtomicBool>,
     written: JoinHandle<Vec<String>>,
@@ -56,7 +56,7 @@ impl Writer {
     }
 }
 
-/// What `status` shows of the node at one address, once that answers.
+/// The `status` of the node at one address, once it responds.
 async fn shown(cluster: &Cluster, address: SocketAddr) -> serde_json::Value {
     let mut command = raftmap(&["status", "--json", "--timeout", TIMEOUT, "--servers", &address.to_string()]);
     command.arg("--identity").arg(cluster.dir.path().join("client"));
@@ -277,7 +277,7 @@ async fn member_commands_explain_that_a_silent_voter_blocks_the_change() {
     assert!(said.text().contains("stays out until: raftmap member allow 7"), "{said:?}");
 }
 
-/// The identity stays readable; what the log holds does not.
+/// Damages the log, and leaves the identity readable.
 fn damage(dir: &Path) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
@@ -349,7 +349,7 @@ async fn a_stale_copy_of_a_data_directory_is_never_accepted_as_the_member() {
         async || shown(&cluster, elsewhere).await["waits_for"].to_string().contains("keeps its place");
     eventually("the refusal in the copy's status", is_refused).await;
     drop(double);
-    // It is refused before it is told anything, and so keeps its files.
+    // It is refused before it receives anything, and so keeps its files.
     assert!(!copy.join("FORGOT").exists() && !copy.join("damaged").exists());
     let beside = wait(&clerk, "node 3 goes on", settled(&ALL)).await;
     assert_eq!(beside.get(3).unwrap().disk, before.get(3).unwrap().disk);

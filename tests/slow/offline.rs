@@ -1,4 +1,4 @@
-//! Directories and certificates: what is in use, what is sound, what is not written over.
+//! Directories and certificates: locking, verification, and protection from overwriting.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

@@ -1,4 +1,4 @@
-//! Nodes that are told of little memory and have no quota set. Below cluster version 4 they refuse what does not fit.
+//! Nodes with a small `--memory` and no explicit quota. Below cluster version 4 they refuse writes that do not fit.
 
 use raftmap::{Error, Keys};
 use tokio::task::JoinSet;

@@ -1,5 +1,4 @@
-//! Whoever reads what is printed, or does not: a pipe that is full, closed, or shared with somebody who will
-//! not wait.
+//! Readers of the command's output: a pipe that is full, closed, or shared with a non-blocking process.
 
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
@@ -12,7 +11,7 @@ use tokio::task::JoinSet;
 use super::process::{after, like, signal};
 use support::{Cluster, Ended, Program, TIMEOUT, eventually_blocking, pause, raftmap};
 
-/// A pipe without any room: the end to write to, and the end that nobody reads yet.
+/// A full pipe: its write end, and its read end, which is not read yet.
 fn full_pipe() -> (OwnedFd, UnixStream) {
     let (mut write, read) = UnixStream::pair().unwrap();
     write.set_nonblocking(true).unwrap();
@@ -112,7 +111,7 @@ async fn scan_lists_every_pair_for_fast_slow_and_closing_readers() {
     assert_eq!(Ended::of(slow.wait_with_output().unwrap()).code(0).stderr, "");
     assert!(text == all.text(), "{} bytes", text.len());
 
-    // Somebody who has seen enough.
+    // A reader that closes the pipe early.
     let mut child = scan().stdout(Stdio::piped()).spawn().unwrap();
     child.stdout.take().unwrap().read_exact(&mut [0; 4]).unwrap();
     let ended = Ended::of(child.wait_with_output().unwrap()).code(0);

@@ -70,7 +70,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
         json["missing"].is_null() && json["pairs"] == 40 && json["sources"][1]["damage"].is_string(),
         "{json}"
     );
-    // One of them alone ends at its damage, and says so also to who has not asked first.
+    // A restore from one of them alone ends at its damage, and reports that even without a dry run.
     let short = cluster.dir.path().join("short").display().to_string();
     let args = ["restore", "--from", &path(1), "--dir", &short, "--id", "1", "--listen", &listen];
     let cut = run(&[&args[..], &["--accept-lost-writes", "--json"]].concat()).code(0);
@@ -111,7 +111,7 @@ async fn a_restore_from_damaged_directories_keeps_every_entry_that_is_intact_in_
     for (key, version) in &versions {
         assert_eq!(clerk.get(key).await.unwrap().unwrap().version, *version, "{key}");
     }
-    // The others come back with empty directories, whatever limits they were told.
+    // The others return with empty directories, regardless of their configured limits.
     cluster.spawn_with(2, &["--limit-value", "1KiB"]);
     until_node_2_votes(&clerk).await;
     assert!(clerk.put("new", vec![b'v'; 900_000]).await.unwrap() > 1 << 32, "both have to write it");

@@ -9,7 +9,7 @@ use raftmap::{
 
 use support::{Cluster, DEADLINE, Ended, TIMEOUT, finishes, raftmap, run};
 
-/// What a call needs. Each includes those before it.
+/// The right that a call requires. Each includes those before it.
 #[derive(Clone, Copy, Debug, PartialEq, PartialOrd)]
 enum Needs {
     Nothing,
@@ -20,7 +20,7 @@ enum Needs {
 
 type Running<'a> = Pin<Box<dyn Future<Output = Result<(), Error>> + 'a>>;
 
-/// The identities: their flags of `cert client`, what they may do under `app/`, and what in the whole map.
+/// The identities: their flags of `cert client`, their rights under `app/`, and their rights in the whole map.
 const IDENTITIES: [(&str, &[&str], Needs, Needs); 8] = [
     ("identity-1", &[], Needs::Operator, Needs::Operator),
     ("operator", &[], Needs::Operator, Needs::Operator),
@@ -34,7 +34,7 @@ const IDENTITIES: [(&str, &[&str], Needs, Needs); 8] = [
 
 const TTL: Duration = Duration::from_secs(3_600);
 
-/// A table of calls: the name, what it needs, and the call.
+/// A table of calls: the name, the required right, and the call.
 macro_rules! calls {
     ($($needs:ident: $call:expr;)*) => {
         Vec::<(&str, Needs, Running<'_>)>::from([$((stringify!($call), Needs::$needs, Box::pin(async move { $call.await.map(drop) }) as _)),*])
@@ -229,7 +229,7 @@ const WITHOUT_A_CLUSTER: &[&str] = &[
     "man",
 ];
 
-/// The subcommands at and below `words`, as `--help` lists them.
+/// The subcommands at and below `args`, as `--help` lists them.
 fn subcommands(words: &[&str]) -> Vec<String> {
     let help = run(&[words, &["--help"]].concat()).code(0);
     let Some((_, listed)) = help.text().split_once("\nCommands:\n") else { return vec![words.join(" ")] };

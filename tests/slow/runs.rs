@@ -11,7 +11,7 @@ use support::{Ended, raftmap};
 /// A unit test of the plan pins these seeds. With this one the leader is stopped, and later killed.
 pub(crate) const SEED_OF_LEADERS: &str = "9623";
 
-/// The command with `--json` and the words of `line`. Its temporary directories are in `temp`.
+/// The command with `--json` and the arguments in `line`. Its temporary directories are in `temp`.
 pub(crate) fn command(temp: &TempDir, line: &str) -> Command {
     let mut command = raftmap(&Vec::from_iter(line.split(' ')));
     command.arg("--json").env("TMPDIR", temp.path()).current_dir(temp);
@@ -55,7 +55,7 @@ pub(crate) fn torture_is_clean(ended: &Ended, nodes: u64) {
     }
 }
 
-/// Runs `torture` to its end. It passes, and leaves nothing behind.
+/// Runs `torture` to its end. It must pass, and leave no file or process.
 #[track_caller]
 pub(crate) fn torture_passes(nodes: u64, flags: &str) -> Value {
     let temp = tempfile::tempdir().unwrap();

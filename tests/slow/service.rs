@@ -1,4 +1,4 @@
-//! What a service manager needs of `serve`: variables, JSON logs and notifications; and the man pages.
+//! The support of `serve` for service managers: variables, JSON logs and notifications; and the man pages.
 
 use std::os::unix::net::UnixDatagram;
 use std::process::Stdio;

@@ -1,4 +1,4 @@
-//! What sessions and images cost in memory, counted by the allocator.
+//! The memory cost of sessions and images, counted by the allocator.
 
 use bytes::Bytes;
 use raftmap::kv::{

@@ -1,12 +1,11 @@
-//! What a node tells its operator, and nobody else would: a volume that is not where it was, a certificate of
-//! somebody else's.
+//! Problems that only a node's log can report: a missing volume, or a certificate of another cluster.
 
 use std::fs;
 use std::process::Stdio;
 
 use support::{Cluster, Running, eventually_blocking, raftmap, run};
 
-/// The line of a node's log that has these words, once it is there.
+/// Waits for the line of a node's log that contains `text`.
 #[track_caller]
 fn line(cluster: &Cluster, words: &str) -> String {
     eventually_blocking(words, || cluster.logs().lines().find(|line| line.contains(words)).map(str::to_owned))

@@ -66,7 +66,7 @@ fn a_short_torture_run_with_every_fault_passes() {
     a_doctored_ledger_is_noticed(&history);
 }
 
-/// What cannot be true in a ledger is found.
+/// An impossible ledger is detected.
 fn a_doctored_ledger_is_noticed(path: &Path) {
     let lines = lines_of(path);
     let write = lines.iter().rfind(|line| is_acknowledged_append(line)).unwrap();

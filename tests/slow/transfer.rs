@@ -86,7 +86,7 @@ fn importing_a_file_with_an_invalid_line_changes_nothing() {
         assert!(refused.stderr.contains(words), "{refused:?}");
     }
     node.call(&["get", "a"]).code(1);
-    // An export from which somebody has taken lines.
+    // An export with lines removed.
     fs::write(&file, format!("{good}\n{{\"pairs\":2}}\n")).unwrap();
     import(&node, &file, &["--partial", "--from-line", "9"]).code(2);
     assert_eq!(import(&node, &file, &["--partial"]).code(0).text(), "1 pairs put\n");

@@ -1,13 +1,11 @@
-//! What may appear nowhere, so that what it would bring cannot happen. Below stand violations planted to see
-//! it red.
+//! Constructs that are banned, so that the faults they allow cannot happen. Planted violations at the end test each rule.
 
 use super::rules::Source;
 
-/// Data before the handshake is complete: whoever records it can play it again. A test knocks with it all the
-/// same.
+/// TLS early data can be recorded and replayed. One test sends it all the same.
 const EARLY: &[&str] = &["into_0rtt"];
 const EARLY_TESTS: &[&str] = &["tests/wire/bare.rs", "tests/wire/hostile/packets.rs"];
-/// What stands in the code has these values alone.
+/// The only values that these settings may have.
 const EARLY_OFF: &[[&str; 4]] =
     &[["max_early_data_size", "=", "0", ";"], ["enable_early_data", "=", "false", ";"]];
 
@@ -43,8 +41,7 @@ fn named(source: &Source, line: usize, what: &str) -> String {
     format!("{}:{line}: `{what}`", source.path)
 }
 
-/// Whoever sets the clock changes the date: no name, id, timeout or expiry may depend on it. In the product,
-/// its tests included.
+/// The wall clock can be set, so no name, id, timeout or expiry may depend on it. This covers the product and its tests.
 const DATES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
 const DATELESS: &[&str] = &["src/", "storage/src/", "net/src/"];
 /// Clients of Redis may name a date. It becomes a length of time before anything is written. A private map may ask for
@@ -61,8 +58,8 @@ pub(crate) fn dates(source: &Source) -> Vec<String> {
     code.map(|token| named(source, token.line, &token.text)).collect()
 }
 
-/// What comes from others is numbers and bytes: where they are heard, there is no file system to name
-/// anything in. `src/wire` may use no such thing as it is pure.
+/// Peers send only numbers and bytes, and the code that receives them has no file paths. `src/wire` has none because it is
+/// pure.
 const NAMELESS: &str = "net/src/";
 /// Certificates come from files, and the operator says from which.
 const NAMES_FILES: &str = "net/src/identity/";
@@ -100,7 +97,7 @@ const DECOMPRESSING: &[&str] = &[
     "zstd-safe",
 ];
 
-/// Who may depend on one of them. `rules` keeps `flate2` in the readers of files.
+/// The packages that may depend on one of them. `rules` restricts `flate2` to the readers of files.
 const GZIP_FILES: [(&str, &str); 3] =
     [("raftmap", "flate2"), ("flate2", "miniz_oxide"), ("flate2", "zlib-rs")];
 

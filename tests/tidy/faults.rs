@@ -35,7 +35,7 @@ fn row(line: &str) -> Option<Row<'_>> {
     Some(Row { case, tests, status: cells.next()? })
 }
 
-/// What is wrong with a catalogue. `text` gives the content of a file, if it is there.
+/// The errors in a catalogue. `text` gives the content of a file, if it exists.
 pub(crate) fn wrong(catalogue: &str, text: impl Fn(&str) -> Option<String>) -> Vec<String> {
     let rows = rows(catalogue);
     let cases: BTreeSet<&str> = rows.iter().map(|row| row.case).collect();

@@ -1,6 +1,6 @@
-//! The house rules that no compiler holds: who may import whom, what must be absent where, and how long a
-//! file may be. docs/internals/absences.md says why. The rules' tables are in `rules.rs`, the violations
-//! planted to test them in `planted.rs`.
+//! Project rules that the compiler does not enforce: allowed imports, banned constructs, and the length of files.
+//! docs/internals/absences.md gives the reasons. The rules' tables are in `rules.rs`, and the violations planted to test them
+//! in `planted.rs`.
 
 #![allow(clippy::expect_used, clippy::panic, reason = "a test that cannot go on ends there")]
 

@@ -7,7 +7,7 @@ use super::scan::Token;
 pub(crate) const WORDING: &str = "src/cli/terminal/wording.rs";
 
 const LIBRARY: &[&str] = &["src/", "storage/src/", "net/src/"];
-/// The command, and what only it uses or sets up.
+/// The command, and the modules that only it uses or sets up.
 const COMMAND: &[&str] = &[
     "src/cli/",
     "src/lines/",

@@ -1,10 +1,10 @@
-//! What the pages say of the code and of each other is there: links, files and functions.
+//! The links, files and functions that the pages name must exist.
 
 use std::collections::BTreeSet;
 
 type File = (String, String);
 
-/// Pages for who changes the code: what they call by name exists.
+/// Pages for contributors, whose file names and identifiers must exist.
 const INTERNAL: &[&str] = &["ARCHITECTURE.md", "CONTRIBUTING.md", "docs/internals/"];
 /// Where a path in them may begin.
 const ROOTS: &[&str] = &["", "src/", "storage/src/", "net/src/", "tests/"];
@@ -35,7 +35,7 @@ fn prose(page: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// What a line has in backticks.
+/// The code spans of a line.
 fn spans(line: &str) -> impl Iterator<Item = &str> {
     line.split('`').skip(1).step_by(2)
 }
@@ -65,7 +65,7 @@ fn is_folder(files: &[File], path: &str) -> bool {
     files.iter().any(|(there, _)| there.starts_with(&inside))
 }
 
-/// What headings are called in links: words in lower case, with hyphens between them.
+/// The anchors of the headings: lower case, with hyphens for spaces.
 fn anchors(page: &str) -> BTreeSet<String> {
     let headings =
         prose(page).filter_map(|line| line.strip_prefix('#')).map(|line| line.trim_start_matches('#').trim());
@@ -165,7 +165,7 @@ pub(crate) fn examples(files: &[File]) -> Vec<String> {
     untested.collect()
 }
 
-/// What the page on troubleshooting quotes and no code says.
+/// The messages that the troubleshooting page quotes and the code lacks.
 pub(crate) fn quotes(files: &[File], troubleshooting: &str) -> Vec<String> {
     let code: Vec<String> =
         files.iter().filter(|(path, _)| path.ends_with(".rs")).map(|(_, text)| unbroken(text)).collect();
@@ -175,7 +175,7 @@ pub(crate) fn quotes(files: &[File], troubleshooting: &str) -> Vec<String> {
     missing.map(|part| format!("nothing says {part:?}")).collect()
 }
 
-/// Code in which a text that goes on behind a `\` is in one piece.
+/// Joins the string literals that continue after a `\`.
 fn unbroken(text: &str) -> String {
     let mut parts = text.split("\\\n");
     let first = parts.next().unwrap_or_default().to_owned();

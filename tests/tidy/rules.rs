@@ -48,7 +48,8 @@ fn within_any(path: &str, places: &[&str]) -> bool {
 /// and its siblings. A module that has its own file is not included, so that [`cycles`] sees every arrow to one.
 const PUBLIC_API: &str = "the public API";
 
-/// Who may import what of ours. The first place that holds a file counts; the crate's own name is `crate`.
+/// The project's modules that each path may import. The first entry that contains a file applies. A crate's own name is
+/// `crate`.
 pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("src/codec.rs", &["crate::codec"]),
     ("src/check", &["crate::check"]),
@@ -71,7 +72,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         "src/config.rs",
         &["crate::config", "crate::kv::Limits", "crate::raft::entry::VOTERS_MAX", "raftmap_storage::types"],
     ),
-    // Its tests put every error of ours into words.
+    // Its tests format every error of the project.
     ("src/clerk/error", &["crate", "raftmap_net", "raftmap_storage"]),
     (
         "src/clerk",
@@ -267,7 +268,7 @@ const PURE: &[&str] = &[
 /// Their tests may read scripts and the environment.
 const PURE_TESTS: &[&str] = &["src/raft/tests", "src/kv/tests", "src/wire/golden.rs"];
 
-/// What pure code may use of others.
+/// The external items that pure code may use.
 const PURE_ALLOWED: &[&str] = &[
     "std::hint::black_box",
     "std::array",
@@ -426,7 +427,7 @@ pub(crate) fn fences(source: &Source) -> Vec<String> {
     found
 }
 
-/// The one place where a temporary file gets its name: a sync belongs before it and one behind it.
+/// The only file that persists temporary files, because that needs a sync before and after.
 const NAMING: &str = "storage/src/os.rs";
 
 pub(crate) fn naming(source: &Source) -> Vec<String> {
@@ -480,7 +481,7 @@ const LMDB: &str = "benches/others/private-load/src/lmdb.rs";
 /// The one file of the product with unsafe code.
 const UNSAFE: &str = "storage/src/os/map.rs";
 
-/// Words that stand for something unfinished, unsafe or switched off.
+/// Keywords that mark unfinished, unsafe or disabled code.
 pub(crate) fn words(source: &Source) -> Vec<String> {
     let mut found = Vec::new();
     for (at, token) in source.tokens.iter().enumerate().filter(|(_, token)| !token.literal) {

@@ -1,8 +1,8 @@
 //! A small, exact reader of Rust source: tokens without comments and literals, and every path they name,
 //! resolved.
 //!
-//! It leans to the strict side: a string that looks like a path counts as one (serde's attributes name code
-//! in strings), and code behind `#[cfg(…)]` counts whatever the flag.
+//! It errs on the strict side: a string that looks like a path counts as one (serde's attributes name code in strings), and
+//! code under `#[cfg(…)]` counts for any flag.
 
 use proc_macro2::{Delimiter, Group, Spacing, Span, TokenStream, TokenTree};
 
@@ -185,7 +185,7 @@ impl Finder<'_> {
         at
     }
 
-    /// A use tree behind `prefix`; ends behind its `;`, or at its `,` or `}` inside braces.
+    /// Consumes a use tree under `prefix`. It ends after its `;`, or at its `,` or `}` inside braces.
     fn import(&mut self, mut at: usize, prefix: &[String]) -> usize {
         let line = self.tokens.get(at).map_or(0, |token| token.line);
         let mut segments = prefix.to_vec();

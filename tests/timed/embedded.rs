@@ -28,8 +28,8 @@ fn a_blocking_map_renews_its_leases_between_calls() {
     assert_eq!(map.holder("job").unwrap().unwrap().version, lock.token());
 }
 
-/// A majority is gone for longer than the lease: the holder cannot know, and says so in time. Nothing has expired when the
-/// others are back. etcd#5571: a holder that waits to be told.
+/// The quorum is lost for longer than the lease. The holder cannot renew, and reports the loss in time. Nothing has expired
+/// when the others return. etcd#5571: a holder that waits for a notification.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_quorum_outage_expires_no_ttl_and_a_lock_holder_reports_the_loss_in_time() {
     let (mut nodes, ttl) = (Nodes::start(3).await, Duration::from_secs(6));
@@ -83,7 +83,7 @@ async fn dials_of_a_silent_address_back_off() {
     let dials = || nodes[2].node.net_stats().unwrap().dials_failed;
     let (before, begun) = (dials(), Instant::now());
     eventually("further dials", async || dials() >= before + u64::from(DIALS)).await;
-    // Each waits for an answer, and behind all but the first few is at least half of the longest pause.
+    // Each dial waits for a response, and all but the first few are followed by at least half of the longest backoff.
     let (limits, took) = (raftmap::net::Limits::default(), begun.elapsed());
     let least = limits.handshake * DIALS + limits.backoff_max / 2 * (DIALS - 4);
     assert!(took >= least, "{DIALS} dials within {took:?}, not {least:?}");

@@ -88,7 +88,7 @@ fn a_silent_peer_is_disconnected_within_seconds() {
     takes((500, 4_000), || one.disconnected());
 }
 
-/// Signs of life and their answers, and nothing else.
+/// Only keep-alives and their acknowledgements.
 #[test]
 fn an_idle_link_stays_open_and_costs_few_datagrams() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
@@ -412,10 +412,10 @@ fn log_frames_keep_their_throughput_during_a_long_snapshot_transfer() {
     assert!(sent.elapsed() > Duration::from_millis(1_500), "20 MiB in {:?}", sent.elapsed());
 }
 
-/// An address behind which `to` is, over a link that carries so much towards it, and everything back.
+/// An address that forwards to `to` at a limited rate, and back without a limit.
 fn slow_link(to: SocketAddr, bytes_per_second: u32) -> SocketAddr {
     let near = socket2::Socket::new(socket2::Domain::IPV4, socket2::Type::DGRAM, None).unwrap();
-    // A short queue at the link's entry, as a switch has: what does not fit is lost.
+    // A short queue at the link's entry, as in a switch. Excess datagrams are dropped.
     near.set_recv_buffer_size(64 << 10).unwrap();
     near.bind(&any_port().into()).unwrap();
     let near = Arc::new(std::net::UdpSocket::from(near));

@@ -21,7 +21,7 @@ pub(crate) const HELLO: u8 = 1;
 pub(crate) const REQUEST: u8 = 2;
 pub(crate) const REPLY: u8 = 3;
 
-/// What somebody shows who knocks.
+/// The certificate and key that a client presents, if any.
 pub(crate) type Shown = Option<(CertificateDer<'static>, PrivateKeyDer<'static>)>;
 
 /// The certificate and key in a directory.
@@ -30,7 +30,7 @@ pub(crate) fn shown(dir: &Path) -> Shown {
     Some((certificate, PrivateKeyDer::from_pem_file(dir.join("key.pem")).unwrap()))
 }
 
-/// A certificate of this authority for whoever has this name, good between these years only.
+/// A certificate of this authority for this name, valid only between these years.
 pub(crate) fn dated(authority: &Path, name: &str, (from, to): (i32, i32)) -> Shown {
     let key = std::fs::read_to_string(authority.join("ca-key.pem")).unwrap();
     let certificate = CertificateDer::from_pem_file(authority.join("ca.pem")).unwrap();
@@ -64,8 +64,8 @@ pub(crate) fn tls(authority: &Path, shown: Shown, alpn: &[u8]) -> rustls::Client
     config
 }
 
-/// With signs of life: should the packet that closes the connection be lost, the next one brings the answer
-/// again. Only the server has an idle timeout.
+/// With keep-alives: if the packet that closes the connection is lost, the next keep-alive makes the server repeat it. Only the
+/// server has an idle timeout.
 pub(crate) fn quic(tls: rustls::ClientConfig) -> quinn::ClientConfig {
     let mut transport = quinn::TransportConfig::default();
     transport.keep_alive_interval(Some(Duration::from_millis(300))).max_idle_timeout(None);
@@ -88,8 +88,8 @@ pub(crate) async fn knock(
     finishes(endpoint.connect_with(config, addr, identity::SERVER_NAME).unwrap()).await
 }
 
-/// Whether a connection ended with these words. On a busy machine the last packet, which has them, may be
-/// lost or read together with a reset of the connection that the server has forgotten by then.
+/// Whether a connection was closed with this reason. On a busy machine the closing packet may be lost, or be read together with
+/// a stateless reset.
 pub(crate) fn says(end: &str, words: &str) -> bool {
     end.contains(words) || end == "reset by peer"
 }
@@ -117,7 +117,7 @@ pub(crate) async fn exchange<T>(
     eventually(what, attempt).await
 }
 
-/// The last step of an [`exchange`] that the server must end with these words.
+/// The last step of an [`exchange`] that the server must close with this reason.
 pub(crate) async fn ends_with(connection: &Connection, words: &str) -> Option<()> {
     connection.closed().await.to_string().contains(words).then_some(())
 }

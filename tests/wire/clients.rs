@@ -131,7 +131,7 @@ fn a_restarted_node_is_noticed_by_its_clients() {
     drop(doomed);
     drop(old);
     let _new = Plan::new(identity, addr, &[]).start(&reborn);
-    // Unless a sign of life was quicker, this is what the new life does not understand.
+    // Unless a keep-alive came first, this is the packet that the restarted node does not recognise.
     let _ = connection.send(&[vec![0; 100].into()]);
     let end = heard.recv_timeout(DEADLINE).unwrap();
     assert_eq!(end, Heard::Closed("reset by peer".into()), "the reset key outlives the process");

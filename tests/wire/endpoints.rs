@@ -278,7 +278,7 @@ pub(crate) fn pair(runtime: &Runtime, change: impl Fn(u64, &mut Plan)) -> (Runni
     (one, two)
 }
 
-/// What a client hears.
+/// An event of a client's connection.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Heard {
     Reply(Bytes),
@@ -306,7 +306,7 @@ pub(crate) fn connect(
     let endpoint = ClientEndpoint::new(identity, patient(), runtime.handle()).unwrap();
     let (ear, heard) = channel();
     let connection = runtime.block_on(endpoint.connect(addr, "hi".into(), Ear(ear), DEADLINE))?;
-    // The endpoint lives as long as a test may need it; its sockets are closed with the runtime.
+    // The endpoint is kept for the whole test. Its sockets are closed with the runtime.
     std::mem::forget(endpoint);
     Ok((connection, heard))
 }

@@ -1,4 +1,4 @@
-//! What a bare QUIC client may do to a transport that no client of ours would.
+//! A raw QUIC client misbehaves towards the transport.
 
 mod hellos;
 mod packets;
@@ -178,7 +178,7 @@ fn a_slow_reader_of_replies_is_closed_and_others_are_not() {
     let connection = world.knock("eve", CLIENT);
     let other = Identity::load(&world.dir.path().join("n1")).unwrap();
     let (other, heard) = connect(&world.runtime, other, world.server.addr).unwrap();
-    // Each request asks for a megabyte, and nobody reads. Ours to hold: one stream window, then the reply
+    // Each request asks for a megabyte, and the client reads nothing. The server buffers one stream window, and then the reply
     // queue.
     let requests: Vec<u8> = (0..64).flat_map(|_| frame(REQUEST, b"much")).collect();
     world.say(&connection, &[frame(HELLO, b"hi"), requests].concat());

@@ -1,4 +1,4 @@
-//! Files of identities, and who is let in with them.
+//! Identity files, and the connections that they admit.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

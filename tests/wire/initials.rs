@@ -1,5 +1,5 @@
-//! First packets that nobody of sound mind sends, sealed with the keys that fit them (RFC 9001, 5.2: anybody
-//! can), so that what is in them comes to the parsers of QUIC and TLS.
+//! Invalid Initial packets, sealed with the correct keys (which RFC 9001, 5.2 makes public), so that their contents reach the
+//! QUIC and TLS parsers.
 
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::Arc;
@@ -32,7 +32,7 @@ fn varint(number: u64) -> [u8; 8] {
 fn packet(frames: &[u8]) -> Vec<u8> {
     const NUMBER: [u8; 4] = [0; 4];
     static CLIENTS: AtomicU64 = AtomicU64::new(0);
-    // The connection id that keys come from: to the server, each is somebody else.
+    // The connection id from which the keys derive. To the server, each id is another client.
     let id = CLIENTS.fetch_add(1, Ordering::Relaxed).to_be_bytes();
     let keys = suite().keys(&id, Side::Client, Version::V1);
     let mut header = vec![0xc3, 0, 0, 0, 1, id.len() as u8];
@@ -65,12 +65,12 @@ fn parameter(id: u64, value: &[u8]) -> Vec<u8> {
     [&varint(id)[..], &varint(value.len() as u64), value].concat()
 }
 
-/// What a client must say: the id that it chose, which is empty.
+/// The one required parameter: the client's connection id, which is empty.
 fn parameters() -> Vec<u8> {
     parameter(0x0f, &[])
 }
 
-/// A client's first words, with these transport parameters.
+/// A TLS ClientHello with these transport parameters.
 fn client_hello(world: &World, parameters: Vec<u8>) -> Vec<u8> {
     let config = Arc::new(world.tls(world.shown("eve"), CLIENT));
     let name = identity::SERVER_NAME.try_into().expect("a name");
@@ -124,8 +124,8 @@ fn malformed_parameters() -> Vec<Vec<u8>> {
     ]
 }
 
-/// Whoever sends under somebody else's address has the answer sent there, so there must be little of it:
-/// three times as much as came (RFC 9000, 8.1), repeated or not, and the goodbye, which quinn does not count.
+/// A forged source address directs the response at a victim, so the response must be small: three times the bytes received (RFC
+/// 9000, 8.1), including retransmissions, plus the close packet, which quinn does not count.
 #[test]
 fn responses_to_initial_packets_stay_within_the_amplification_limit() {
     const GOODBYE: usize = 64;
@@ -197,7 +197,7 @@ fn malformed_initial_packets_change_nothing() {
     let hello = client_hello(&world, parameters());
     let sound = packet(&crypto(0, &hello));
     let mut packets: Vec<Vec<u8>> = malformed_frames(&hello).iter().map(|frames| packet(frames)).collect();
-    // Each byte of a client's first words, wrong in its turn, and each shorter word.
+    // The ClientHello with each byte corrupted in turn, and each truncation of it.
     for at in 0..hello.len() {
         let mut wrong = hello.clone();
         wrong[at] ^= 1 << (at % 8);

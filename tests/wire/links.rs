@@ -55,7 +55,7 @@ fn a_name_is_resolved_before_each_dial() {
     let (runtime, authority) = (runtime(), Authority::new().unwrap());
     let one = Plan::new(node(&authority, 1), free_address(), &[]).start(&runtime);
     let two = Plan::new(node(&authority, 2), free_address(), &[]).start(&runtime);
-    // No name has as many letters: nobody need be asked for it.
+    // The label is too long, so no name server is asked.
     let nowhere = format!("{}:7001", "x".repeat(70));
     one.peers.set(peers(&[(2, std::slice::from_ref(&nowhere))]));
     eventually_blocking("it is tried again", || one.peers.stats().dials_failed > 2);
@@ -187,7 +187,7 @@ fn unlisted_nodes_of_the_same_cluster_are_admitted_up_to_a_limit() {
     assert_eq!((one_more.connected().0, one_more.disconnected()), (99, 99));
     last.nothing_for(Duration::ZERO);
     assert!(!last.peers.is_connected(65));
-    // Who goes makes room.
+    // A stranger that leaves frees its slot.
     runtime.block_on(strangers.remove(&7).unwrap().peers.shutdown());
     assert_eq!((last.disconnected(), last.connected().0), (7, 65));
 }

@@ -100,7 +100,7 @@ fn the_transport_reports_that_its_runtime_has_ended() {
     assert!(reason.contains("runtime"), "{reason}");
 }
 
-/// On a runtime of one thread whoever still has the port can only let go of it while the next one waits.
+/// On a single-threaded runtime, the port's holder can only release it while the next bind waits.
 #[test]
 fn binding_waits_for_a_port_that_is_being_released() {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
@@ -137,7 +137,7 @@ fn a_full_send_queue_drops_frames_and_never_blocks() {
         plan.limits.log_queue = 4 << 20;
         plan.limits.log_frame = 1 << 20;
     });
-    // Nobody releases credit: the events wait in the channel, and their credit with them.
+    // No credit is released, because the events that hold it stay in the channel.
     let payload = Bytes::from(vec![1; 256 << 10]);
     let fill =
         || (0..400).filter(|_| one.peers.send(2, Class::Log, KIND, std::slice::from_ref(&payload))).count();

@@ -1,4 +1,4 @@
-//! The relay on real sockets: what it says it did to datagrams is what their receiver sees.
+//! The relay on real sockets: its counters must match the datagrams that arrive.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -53,7 +53,7 @@ async fn numbers(from: &UdpSocket, to: SocketAddr, at: &UdpSocket, counts: impl 
         if !sent.is_multiple_of(BATCH) {
             continue;
         }
-        // By what the relay says, not by silence: on a busy machine there is silence in the midst of it.
+        // Waits by the relay's counters, and not for silence: a busy machine may pause in the middle.
         let arrived = async || {
             while let Ok((length, _)) = at.try_recv_from(&mut buffer) {
                 numbers.push(u32::from_le_bytes(buffer[..length].try_into().unwrap()));

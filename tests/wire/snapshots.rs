@@ -15,7 +15,7 @@ const SHORT: Duration = Duration::from_millis(300);
 /// More than a receiver buffers while its writer is blocked.
 const LARGE: usize = 4 << 20;
 
-/// What a receiver kept, and whether it was told that it is whole.
+/// The bytes that a receiver kept, and how often a transfer was finished.
 #[derive(Default)]
 struct Kept {
     bytes: Vec<u8>,
@@ -154,7 +154,7 @@ fn a_snapshot_refusal_at_any_step_reaches_the_sender_with_its_reason() {
     let refused = end(&send(&one, &body(LARGE)).unwrap()).1;
     assert_eq!(refused, Err(SnapshotError::Refused("disk full".into())));
     assert_eq!(kept.lock().unwrap().finished, 0);
-    // The connection lives on.
+    // The connection stays open.
     one.peers.send(2, Class::Urgent, KIND, &["still here".into()]);
     assert_eq!(two.frame().3, "still here");
 }

@@ -47,7 +47,7 @@ impl World {
         bare::knock(&self.endpoint, bare::quic(self.tls(shown, alpn)), self.server.addr).await
     }
 
-    /// A connection that has said no hello yet.
+    /// A connection that has sent no hello yet.
     pub(crate) fn knock(&self, who: &str, alpn: &[u8]) -> Connection {
         self.run(self.dial(self.shown(who), alpn)).unwrap()
     }
@@ -60,7 +60,7 @@ impl World {
         connection
     }
 
-    /// The words with which a caller is refused, in the handshake or after it.
+    /// The reason with which a caller is refused, in the handshake or after it.
     pub(crate) fn refused(&self, shown: Shown, alpn: &[u8]) -> String {
         self.run(self.dial(shown, alpn))
             .map_or_else(|error| error.to_string(), |connection| self.end(&connection))
@@ -90,7 +90,7 @@ impl World {
         });
     }
 
-    /// The same, and the stream ends behind them.
+    /// The same, and then finishes the stream.
     pub(crate) fn say_all(&self, connection: &Connection, bytes: &[u8]) {
         self.run(async {
             let (mut send, recv) = connection.open_bi().await.unwrap();
@@ -102,7 +102,7 @@ impl World {
         });
     }
 
-    /// The words with which the connection is closed.
+    /// The reason with which the connection is closed.
     #[track_caller]
     pub(crate) fn end(&self, connection: &Connection) -> String {
         self.run(connection.closed()).to_string()

@@ -1,5 +1,5 @@
-//! What a client's writes meet with elections of 50 to 100 ms: how soon a dead leader's successor acknowledges one, and that a
-//! slow leader is not left.
+//! A client's writes with election timeouts of 50 to 100 ms: how soon a dead leader's successor acknowledges a write, and that
+//! the client stays with a slow leader.
 
 use std::time::Duration;
 
@@ -50,7 +50,7 @@ fn a_write_is_acknowledged_within_150_ms_of_the_leader_s_death() {
         let mut world = settled(seed);
         let (leader, killed) = (world.leader().unwrap(), world.now);
         let before = term(&world, leader);
-        // As after `kill -9`, the client is told nothing.
+        // As after `kill -9`, the client gets no notification.
         world.connections.open.retain(|_, connection| connection.node != leader);
         let cut = [(NetEnd::Client(0), NetEnd::Node(leader))];
         world.links.cut_only(cut.into());

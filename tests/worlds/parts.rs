@@ -110,7 +110,7 @@ fn every_field_of_a_traced_event_changes_the_trace_hash() {
     assert_eq!(different.len(), hashes.len(), "{hashes:?}");
 }
 
-/// All sources of the world and of what runs in it, but the list itself.
+/// The sources of the simulator and of the product, without the list of marks.
 fn sources() -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     ["tests/sim/src", "src", "storage/src"].iter().map(|dir| texts(&root.join(dir))).collect()

@@ -126,7 +126,7 @@ fn the_checker_rejects_a_message_about_state_that_is_not_yet_durable() {
     assert!(sent(Body::Heartbeat { commit: Index(1), round: 1 }, 3).is_err(), "a commit that was not one");
 }
 
-/// What the next leader cut after it was on the disk may still be acknowledged to the leader before.
+/// An entry that was durable and then truncated by the next leader may still be acknowledged to the previous leader.
 #[test]
 fn the_checker_accepts_an_acknowledgement_of_a_durable_entry_that_was_truncated_later() {
     let mut nodes = nodes();
@@ -198,7 +198,7 @@ fn the_checker_rejects_diverging_snapshots_and_an_oversized_log() {
     nodes[0].config.max_raft_state = Some(1_000);
     assert_eq!(watch.bytes(&nodes[0], 2_000), Ok(()));
     assert!(watch.bytes(&nodes[0], 3_000).is_err());
-    // A crash loop leaves a no-op of each life in a log that is full already.
+    // A crash loop adds a no-op for each start to a log that is already full.
     write(&mut nodes[0], state(30, None), (1..=30).map(|term| entry(term, term, "no-op")).collect());
     assert_eq!(watch.bytes(&nodes[0], 2_000 + 30 * 48), Ok(()));
     assert!(watch.bytes(&nodes[0], 2_000 + 31 * 48).is_err());
@@ -246,7 +246,7 @@ fn a_disk_is_not_wiped_if_the_cluster_needs_its_vote_or_entries() {
     assert!(!permits(&nodes, 0, &[mark(1, 1, "a")], &emptied), "another counts on entry 2");
 }
 
-/// Who sees the damage halts, and loses nothing that comes back with its files.
+/// A node that detects its damage halts, and loses nothing if its files are restored.
 #[test]
 fn disk_damage_always_leaves_one_good_copy_of_each_committed_entry() {
     let voted = state(3, Some(1));
@@ -264,8 +264,8 @@ fn disk_damage_always_leaves_one_good_copy_of_each_committed_entry() {
     assert!(!permits(&nodes, 0, &[], &Verdict::Refused("damaged".into())), "nobody would be left");
 }
 
-/// What is behind the last sync may go unnoticed; what was synced before, entries, term or vote, has a
-/// witness.
+/// Damage within the last sync may go undetected. Entries, terms and votes of earlier syncs have a later frame that proves
+/// them.
 #[test]
 fn the_checker_rejects_undetected_damage_to_synced_data() {
     let mut node = nodes().remove(0);
@@ -312,8 +312,8 @@ fn the_checker_rejects_a_read_without_a_heartbeat_round_after_its_request() {
     assert!(read(3, 5, &[]).is_err(), "no round");
 }
 
-/// Of a cluster of one a crash may take back the last terms: it reads in an earlier one then, and nobody else
-/// ever led.
+/// A crash of a single node may lose its last terms. It then reads in an earlier term, which is safe because no other node ever
+/// led.
 #[test]
 fn the_checker_lets_a_single_node_read_in_an_earlier_term_after_a_crash() {
     let read = |forgets: bool| {

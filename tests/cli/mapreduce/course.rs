@@ -66,7 +66,7 @@ fn each_map_task_runs_once_without_faults() {
     job.check();
 }
 
-/// Whoever ends first, everything is done then.
+/// The output is complete as soon as the first worker exits.
 #[test]
 fn no_worker_exits_before_the_job_is_complete() {
     let reduce = format!(

@@ -225,7 +225,7 @@ pub(crate) fn all_done(processes: Vec<Running>) {
     }
 }
 
-/// Some thousand words, of which some are in every file and some in one.
+/// A few thousand words. Some occur in every file, and some in only one.
 fn text(number: usize) -> String {
     let common = ["the", "of", "Sherlock", "and", "tom", "whale", "a", "Alice's"];
     let word = |at: usize| match (at * 7 + number) % 5 {

@@ -1,4 +1,4 @@
-//! The same job without parallelism, files in between, and our code: what its results must be.
+//! The reference for a job's results: the same commands, run sequentially without the product's code.
 
 use std::io::Write;
 use std::path::Path;
@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 
 use super::place::text_of;
 
-/// What each reduce command prints.
+/// Returns the output of each reduce command.
 pub(crate) fn run(dir: &Path, files: &[String], map: &str, reduce: &str, reducers: u32) -> Vec<String> {
     let mut parts = vec![Vec::new(); reducers as usize];
     for file in files {

@@ -40,7 +40,7 @@ async fn a_watch_misses_and_repeats_no_change_while_each_member_crashes_in_turn(
     assert_eq!(follower.view().get("w/a").unwrap().value, "6");
 }
 
-/// etcd#17529: a watch that nobody reads holds nobody up.
+/// etcd#17529: an unread watch blocks no other client.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_mirror_of_many_pages_is_consistent_and_a_lagging_watch_reports_a_gap() {
     let cluster = Nodes::start(1).await;
@@ -89,7 +89,7 @@ async fn draining_a_watch_up_to_an_index_keeps_the_later_changes() {
     assert_eq!(index(finishes(watch.next()).await.ok()), Some(third));
 }
 
-/// redis#7413: events that come when somebody looks.
+/// redis#7413: expiry events that arrive only when the key is accessed.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watch_reports_an_expiry_without_other_traffic_and_ends_with_its_only_node() {
     let mut cluster = Nodes::start(1).await;

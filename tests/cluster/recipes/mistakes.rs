@@ -1,4 +1,4 @@
-//! What went wrong with others' locks, leases and transactions, by the numbers of their reports.
+//! Regression tests for bugs in other systems' locks, leases and transactions, cited by issue number.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
@@ -73,7 +73,7 @@ async fn a_transaction_or_lock_whose_response_was_lost_is_applied_once() {
     assert_eq!(line(&map, 1).await[0].version, lock.token());
 }
 
-/// hazelcast#15405, kubernetes#65497: what a dead process held stays for ever.
+/// hazelcast#15405, kubernetes#65497: the keys of a dead process are never released.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_registration_is_restored_while_its_process_lives_and_expires_afterwards() {
     let cluster = Nodes::start(1).await;

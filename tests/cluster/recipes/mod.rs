@@ -1,4 +1,4 @@
-//! What people build with the map, by many clients at once.
+//! Transactions, locks and other recipes, used by many clients concurrently.
 
 mod attempts;
 mod edges;
@@ -100,7 +100,7 @@ async fn a_lock_is_held_until_its_key_is_gone_and_permits_are_counted() {
     let lock = mine.try_lock("job").await.unwrap().unwrap();
     assert!(other.try_lock("job").await.unwrap().is_none());
 
-    // Somebody removes its key: the holder learns it, and nothing is stored under the lock any more.
+    // Another client deletes the lock key: the holder notices, and writes guarded by the lock fail.
     let page = nodes[3].scan(Scan::prefix("job/")).await.unwrap();
     nodes[3].delete(&page.pairs[0].key).await.unwrap();
     finishes(lock.lost()).await;

@@ -1,8 +1,8 @@
 //! The log that QEMU's `blklogwrites` keeps of a block device: every write and flush, in the order of their
 //! completion.
 //!
-//! One sector of header (magic, version, number of entries, sector size), then entry behind entry: a sector
-//! of (first sector, sectors, flags, length), then the bytes written. All integers are little-endian.
+//! One sector of header (magic, version, number of entries, sector size), then the entries. Each is a sector of (first sector,
+//! sectors, flags, length), followed by the bytes written. All integers are little-endian.
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
@@ -10,7 +10,7 @@ use std::path::Path;
 
 use crate::error::{Result, Scenery, Stop};
 
-/// Bytes of a sector: what a disk writes whole or not at all.
+/// The unit that a disk writes atomically.
 pub(crate) const SECTOR: u64 = 512;
 
 const MAGIC: u64 = 0x006a_7366_7773_6872;
@@ -38,8 +38,8 @@ pub(crate) struct BlockLog {
     pub(crate) entries: Vec<Logged>,
 }
 
-/// The number of entries so far, while the device is in use. The device writes it before it reports a flush
-/// done, so what was acknowledged behind that flush is within the first so many.
+/// The number of entries so far, while the device is in use. The device updates it before it completes a flush, so every write
+/// acknowledged after that flush is among these entries.
 pub(crate) fn count(log: &File) -> std::io::Result<u64> {
     u64_at(log, COUNT_OFFSET)
 }

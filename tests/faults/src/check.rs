@@ -1,4 +1,4 @@
-//! What is on the disk after a cut, read with the log's own recovery, against what was promised before it.
+//! Recovers the directories after a power cut, and compares them with the ledger.
 
 use std::fmt;
 use std::io;
@@ -26,7 +26,7 @@ pub(crate) enum Violation {
     Refused(String),
     /// Something acknowledged is gone: a write or an election from the majority.
     Lost(String),
-    /// A member's disk has less than the member said of it.
+    /// A member's disk holds less than the member reported as durable.
     Regressed(String),
     /// The cluster that was started again does not do as it should.
     Restart(String),
@@ -67,7 +67,7 @@ pub(crate) fn promises(dir: &Path, ledger: &Ledger, at: Moment) -> Vec<Violation
     broken
 }
 
-/// Opens a directory as a node does, looking at it before and after: what looking says, opening must do.
+/// Opens a directory as a node does. `verify` must agree with the result, both before and after.
 fn recover(dir: &Path, node: u64) -> Result<Found, String> {
     let dir = dir.join(node.to_string());
     let words = |error: OpenError| raftmap::chain(&error);
@@ -111,7 +111,7 @@ fn lost(nodes: &[Found], acked: &Acked) -> Option<String> {
     })
 }
 
-/// Who led a term had the votes of a majority, and they last until a later term.
+/// The votes that elected a leader must survive on a majority, unless a later term has replaced them.
 fn forgotten(nodes: &[Found], elected: &Elected) -> Option<String> {
     let Elected { at, term, node } = *elected;
     let keeps =
@@ -155,7 +155,7 @@ pub(crate) fn contains(bytes: &[u8], token: &str) -> bool {
     bytes.windows(token.len()).any(|window| window == token.as_bytes())
 }
 
-/// What this member said of its own disk, and what is there.
+/// Compares the member's durability reports with its disk.
 fn regressed(found: &Found, ledger: &Ledger, at: Moment) -> Vec<String> {
     let due = ledger.shown.iter().filter(|shown| shown.at <= at && shown.node == found.node);
     let (safe, snapshot) =

@@ -19,7 +19,7 @@ pub(crate) const VALUE_BYTES: u32 = 8 * 1024;
 
 const START_DEADLINE: Duration = Duration::from_secs(10);
 
-/// Where they are and how they are told.
+/// The members' directories and addresses, and the sync that their disks skip, if any.
 #[derive(Clone, Debug)]
 pub(crate) struct Plan {
     dir: PathBuf,
@@ -78,7 +78,7 @@ impl Plan {
     }
 }
 
-/// A life that is ending still holds the lock.
+/// A node that is shutting down still holds the lock.
 fn in_use(error: &StartError) -> bool {
     matches!(error, StartError::Storage(raftmap::storage::OpenError::InUse { .. }))
 }

@@ -71,7 +71,7 @@ fn make(image: &Path, bytes: u64) -> Result<()> {
     File::create(image).and_then(|file| file.set_len(bytes)).or_broken("making a disk image")
 }
 
-/// What every power cut needs.
+/// Checks for the tools and devices that every power cut needs.
 pub(crate) fn need(kind: Kind) -> Result<()> {
     tools::need(&[tools::STORAGE_DAEMON, tools::FUSE, tools::MOUNT, tools::SETPRIV, kind.tool()])?;
     tools::need_device("/dev/fuse")?;
@@ -156,7 +156,7 @@ impl Drop for Logged {
     fn drop(&mut self) {
         drop(self.mounted.take());
         let _ended = self.daemon.kill().and_then(|()| self.daemon.wait());
-        // A killed daemon leaves its export's mount behind.
+        // A killed daemon leaves its export mounted.
         let _unmounted = tools::run("umount", &["-l", &self.work.join("export.img").display().to_string()]);
     }
 }

@@ -22,7 +22,7 @@ const SMALL_DISK: u64 = 16 << 20;
 /// The least that btrfs takes.
 const SMALL_BTRFS: u64 = 128 << 20;
 
-/// What goes wrong.
+/// The fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Failure {
     /// A 16 MiB disk fills up, and has room again
@@ -55,7 +55,7 @@ pub(crate) fn run(failure: Failure) -> Result<()> {
             }
             Failure::ReadOnly => read_only(place.path()).await,
             Failure::Write | Failure::Flush => {
-                // Alone, nobody else has what it acknowledged.
+                // A single node has the only copy of its acknowledged writes.
                 for count in [1, 3] {
                     let place = place.path().join(count.to_string());
                     fs::create_dir(&place).or_broken("making a place")?;
@@ -208,7 +208,7 @@ async fn read_only(place: &Path) -> Result<()> {
     Ok(())
 }
 
-/// Whoever reads the log of a member that stopped must find out why: that its file system is read-only.
+/// The log of the stopped member must give the reason: its file system is read-only.
 fn in_words(said: &str) -> Result<()> {
     match said.lines().any(|line| line.contains("Read-only file system")) {
         true => Ok(()),
@@ -251,10 +251,10 @@ async fn refuses(failure: Failure, count: u64, place: &Path) -> Result<()> {
     disk.switch("failing")?;
     stops_alone(&members, &mut work, &mut hit, &mut others).await?;
     others.clear();
-    // Nothing is mended before the end: what the kernel still holds back is lost with the device.
+    // The device keeps failing to the end, so the kernel's dirty pages are lost with it.
     drop(mounted);
     drop(disk);
-    // A fresh device: what the kernel believes to have written is forgotten.
+    // A fresh device, so that no page is served from the kernel's cache.
     let _mounted = Mounted::mount(&image, &at)?;
     work.survives(&members).await?;
     println!("{failure:?} refused, {count} members: {} acknowledged, none lost", work.acked);

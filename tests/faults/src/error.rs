@@ -44,7 +44,7 @@ impl fmt::Display for Stop {
     }
 }
 
-/// Turns any error into "the scenery failed", with the words of what was tried.
+/// Turns any error into a setup failure, with a description of the attempted step.
 pub(crate) trait Scenery<T> {
     fn or_broken(self, doing: &str) -> Result<T>;
 }

@@ -12,7 +12,7 @@ use crate::error::{Result, Scenery, Stop};
 use crate::image::{Cut, Image};
 use crate::tools;
 
-/// Copies the recording in `work` and its ledger to `dir`, and adds a cut that failed with `words`.
+/// Copies the recording in `work` and its ledger to `dir`, and adds a cut that failed with `message`.
 pub(crate) fn keep(dir: &Path, work: &Path, ledger: &impl Serialize, cut: &Cut, words: &str) -> Result<()> {
     fs::create_dir_all(dir).or_broken("keeping evidence")?;
     if !dir.join("ledger.json").exists() {

@@ -13,17 +13,17 @@ use crate::work::Work;
 
 const CALL: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(60);
-/// What a member may take beyond what it has when it serves.
+/// The memory that a member may use beyond its usage when it first serves.
 const SPARE_MEMORY: u64 = 6 << 20;
 
-/// What is wrong with the machine.
+/// The fault of the member's machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Trouble {
     /// A memory limit that the map outgrows: the kernel kills the member
     Memory,
     /// The wall clock leaps a year ahead, then to a year ago
     Clock,
-    /// Each file of a member in turn is somebody else's, as after a copy by root
+    /// Each file of a member in turn is unreadable, as after a copy by root
     Forbidden,
 }
 
@@ -126,7 +126,7 @@ async fn memory(place: &Path) -> Result<()> {
 async fn forbidden(place: &Path) -> Result<()> {
     tools::need(&[tools::SETPRIV])?;
     let members = Members::below(place, 1)?;
-    // Root without its privileges is held to modes as anybody is.
+    // Without its capabilities, root is subject to file modes.
     let prefix = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"].map(String::from);
     let (clerk, mut work, dir) = (members.clerk(CALL)?, Work::default(), &members.dirs[&1]);
     if !work.write_some(&clerk, 40, &mut members.start(1, &prefix)?, PATIENCE).await {

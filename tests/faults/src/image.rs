@@ -14,7 +14,7 @@ use crate::random::Random;
 
 const CHUNK: u64 = 64 * 1024;
 
-/// What a cut leaves of the writes that no flush covers.
+/// Which unflushed writes survive a power cut.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Tear {
     /// All of them: the disk wrote in order.
@@ -108,7 +108,7 @@ impl Image {
     }
 }
 
-/// Of the writes behind the last flush: a drawn share is lost, a few are torn, the others are there.
+/// Applies the writes after the last flush: a random share is lost, a few are torn, and the others survive.
 fn write_subset(file: &File, log: &BlockLog, cut: &Cut, random: &mut Random) -> Result<()> {
     let lost = random.below(101);
     for entry in log.entries.iter().take(cut.at).skip(log.flushed(cut.at)) {
@@ -166,7 +166,7 @@ mod tests {
         BlockLog::read(&place.join("log")).unwrap()
     }
 
-    /// The first byte of each sector behind the superblock, after a cut.
+    /// The first byte of each sector after the superblock, after a cut.
     fn cut(place: &Path, log: &BlockLog, cut: Cut) -> Vec<u8> {
         let mut image = Image::read(&place.join("base")).unwrap();
         image.advance(log, Image::base(log, &cut)).unwrap();
@@ -191,7 +191,7 @@ mod tests {
         let drawn = |at, tear| -> std::collections::BTreeSet<Vec<u8>> {
             (0..400).map(|seed| cut(place, &log, Cut { at, tear, seed })).collect()
         };
-        // Behind the flush: two sectors of one write and one of another, each there or not.
+        // After the flush: two sectors of one write and one of another, each kept or lost.
         let subsets = drawn(5, Tear::Subset);
         assert_eq!(subsets.len(), 8, "{subsets:?}");
         assert!(subsets.iter().all(|kept| kept[..2] == [1, 2] && [2, 4].contains(&kept[2])), "{subsets:?}");

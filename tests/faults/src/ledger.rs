@@ -1,5 +1,5 @@
-//! What the cluster promised, and when: kept outside of its disk, with the block log's count as the clock. A
-//! cut behind a promise must not take it back.
+//! The cluster's acknowledgements, elections and durability reports, kept outside of its disk. The clock is the block log's
+//! entry count. A later power cut must not undo any of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -19,7 +19,7 @@ pub(crate) struct Acked {
     pub(crate) index: u64,
     pub(crate) key: String,
     pub(crate) token: String,
-    /// It replaced the value; else it was put behind it.
+    /// A put; otherwise an append.
     pub(crate) replaced: bool,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Elected {
     pub(crate) node: u64,
 }
 
-/// What a member said of itself.
+/// A member's report of its durable state.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
 pub(crate) struct Shown {
     pub(crate) at: Moment,
@@ -62,8 +62,8 @@ pub(crate) struct Ledger {
 }
 
 impl Ledger {
-    /// What is promised still when the power comes back behind a cut at `at`: due from the first moment on.
-    /// What was acknowledged later may be there or not.
+    /// The records that must still hold after a cut at `at`, moved to position 0. Writes that were acknowledged later become
+    /// unknown.
     pub(crate) fn after(mut self, at: Moment) -> Self {
         let later = self.acked.iter().filter(|acked| acked.at > at).map(|acked| acked.token.clone());
         self.unknown.extend(later);
@@ -78,7 +78,7 @@ impl Ledger {
         Self { crashes: 0, recycled: 0, end: 0, generation: self.generation + 1, ..self }
     }
 
-    /// When writes were acknowledged in this recording, what it inherited not among them.
+    /// When writes were acknowledged in this recording, without the inherited ones.
     pub(crate) fn acked_here(&self) -> Vec<Moment> {
         self.acked.iter().map(|acked| acked.at).filter(|at| *at > 0).collect()
     }
@@ -97,7 +97,7 @@ pub(crate) struct Book {
 }
 
 impl Book {
-    /// Goes on behind `ledger`.
+    /// Continues `ledger`.
     pub(crate) fn new(log: File, ledger: Ledger) -> Self {
         Self { ledger: Arc::new(Mutex::new(ledger)), log: Arc::new(log) }
     }
@@ -106,7 +106,7 @@ impl Book {
         self.ledger.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Now. A log that cannot be read puts the promise behind every cut; a run of such does not count.
+    /// The current position. If the log cannot be read, the record is placed after every cut, and such a run does not count.
     pub(crate) fn now(&self) -> Moment {
         block_log::count(&self.log).unwrap_or(Moment::MAX)
     }

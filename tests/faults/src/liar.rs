@@ -9,14 +9,14 @@ use bytes::Bytes;
 use raftmap::storage::fs::{File, Fs, LockError};
 use raftmap::storage::os::{OsFile, OsFs, OsTemp};
 
-/// What is reported done and is not.
+/// The sync that is reported as done and skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Lie {
     /// No fdatasync of any file.
     LazyFsync,
     /// No sync of any directory.
     NoDirFsync,
-    /// No fdatasync behind writes that hold terms and votes alone.
+    /// No fdatasync after writes that hold only terms and votes.
     NoVoteSync,
 }
 
@@ -36,7 +36,7 @@ impl Lie {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Liar(pub(crate) Lie);
 
-/// What was written to a file since its last sync, honest or not.
+/// The kind of data written to a file since its last sync, real or skipped.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unsynced {
     Nothing,
@@ -53,7 +53,7 @@ pub(crate) struct LiarFile<F> {
 
 impl<F: File> LiarFile<F> {
     fn new(inner: F, lie: Lie) -> Self {
-        // What an earlier life wrote is not known here.
+        // An earlier process may have written anything.
         Self { inner, lie, unsynced: Mutex::new(Unsynced::Anything) }
     }
 
@@ -71,7 +71,7 @@ const HARDSTATE: u8 = 2;
 const SYNCED: u8 = 6;
 const FRAME_HEADER: usize = 40;
 
-/// Whether `buf` is frames of terms and votes (and of what was synced before) and no others, with zeros to the end of their page.
+/// Whether `buf` holds only HARDSTATE and SYNCED frames, with zeros to the end of their page.
 fn votes_alone(mut buf: &[u8]) -> bool {
     while let Some(header) = buf.get(..FRAME_HEADER).filter(|header| header[0] != 0) {
         if header[0] != HARDSTATE && header[0] != SYNCED {

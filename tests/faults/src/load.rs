@@ -1,5 +1,5 @@
-//! What happens on the logged device: clients write without pause, members crash and come back, and
-//! everything that was promised goes into the ledger.
+//! The load on the logged device: clients write without pause, members crash and restart, and the ledger records every
+//! acknowledgement.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -73,7 +73,7 @@ async fn all(dir: &Path, lie: Option<Lie>, seed: u64, time: Duration, book: &Boo
     crashed
 }
 
-/// One client: token behind token, each a call of its own.
+/// One client, which writes one token in each call.
 async fn write(client: u64, clerk: raftmap::Clerk, mut random: Random, book: &Book, stop: &AtomicBool) {
     let (mut number, generation) = (0, book.open().generation);
     while !stop.load(Ordering::Relaxed) {

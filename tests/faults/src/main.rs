@@ -1,5 +1,5 @@
-//! Scripts that need root: a real cluster on real file systems and networks that fail. Each is a subcommand;
-//! README.md beside the sources says what each shows and what it needs.
+//! Scripts that need root: a real cluster on real file systems and networks that fail. Each is a subcommand, and README.md
+//! describes its checks and requirements.
 
 mod block_log;
 mod check;
@@ -45,7 +45,7 @@ enum Script {
     Tables(tables::Asked),
     /// Make the red cuts of kept evidence again
     Replay {
-        /// What `power-cut` or `tables` kept
+        /// A directory saved by `power-cut` or `tables`
         dir: PathBuf,
     },
     /// Kill and fail at the n-th system call, for every n

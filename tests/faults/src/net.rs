@@ -136,7 +136,7 @@ fn build(place: &Path) -> Result<Members> {
     Ok(Members { dirs, addresses, identities: Some(place.into()), log_bytes: process::LOG_BYTES })
 }
 
-/// Runs `words` in the namespace of `id`; what it printed.
+/// Runs a shell command in the namespace of `id`, and returns its output.
 fn inside(id: u64, words: &str) -> Result<String> {
     let output = Command::new("ip")
         .args(["netns", "exec", &format!("m{id}"), "sh", "-c", words])

@@ -1,5 +1,5 @@
-//! A member comes back and needs entries that left the others' memory long ago, and the leader's disk gives
-//! them back slowly, or not at all. Nobody else may notice: the leader leads on, and writes are answered.
+//! A member returns and needs entries that the others evicted from memory long ago, and the leader's disk reads them slowly or
+//! not at all. Clients must not notice: the leader keeps its term, and writes are answered.
 
 use std::fs::{self, OpenOptions};
 use std::io::Read;
@@ -27,7 +27,7 @@ const SLOW: u64 = 1 << 20;
 /// How long the others are watched.
 const WATCHED: Duration = Duration::from_secs(20);
 
-/// What is wrong with reading.
+/// The read fault to inject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Reading {
     /// 1 MiB a second, as a volume at its base rate
@@ -147,7 +147,7 @@ async fn term(members: &Members) -> Result<u64> {
         .map_err(|error| Stop::Red(format!("the leader does not answer: {error}")))
 }
 
-/// Changes a byte in the mark of an early entry, wherever the device has it, behind the file system's back.
+/// Changes a byte in the marker of an early entry, directly on the device.
 fn rot(image: &Path) -> Result<()> {
     const STEP: usize = 1 << 20;
     let doing = "looking for an entry on the device";
@@ -173,8 +173,7 @@ fn rot(image: &Path) -> Result<()> {
     found.then_some(()).ok_or(Stop::Broken("the old entry is not on the device".into()))
 }
 
-/// Has the kernel drop what it still has of the segments, but for the one that is written and the spare
-/// behind it.
+/// Drops the segments from the page cache, except for the active segment and the spare after it.
 fn forget(dir: &Path) -> Result<()> {
     let files = fs::read_dir(dir).or_broken("listing a member's files")?.flatten().map(|file| file.path());
     let mut segments: Vec<PathBuf> =

@@ -15,18 +15,18 @@ const CALL: Duration = Duration::from_secs(2);
 const PATIENCE: Duration = Duration::from_secs(40);
 const DISK: u64 = 64 << 20;
 
-/// What is odd about the place.
+/// The kind of location.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Oddity {
-    /// The directory was copied to another disk, which nobody synced, and then the power goes
+    /// The directory was copied to another disk without a sync, and then the power fails
     Copied,
-    /// Memory, or an overlay that syncs nothing: it is said at the start
+    /// Memory, or an overlay that syncs nothing: the node warns at its start
     Volatile,
     /// File systems that count no blocks: they are not full
     Uncounted,
     /// A mount point in a root that cannot be written or synced
     ReadOnlyRoot,
-    /// A limit on the size of files, which kills whoever writes beyond it
+    /// A limit on the size of files, beyond which a write raises a signal
     FileSize,
     /// `verify` on a read-only mount
     LookedAt,
@@ -67,7 +67,7 @@ async fn serves(dir: &Path, prefix: &[&str]) -> Result<(Members, Work, Process)>
     Ok((members, work, process))
 }
 
-/// What an image holds while it is mounted is what a power cut leaves of it.
+/// A copy of a mounted image equals the disk after a power cut.
 async fn copied(place: &Path) -> Result<()> {
     let (image, cut, at) = (place.join("disk.raw"), place.join("cut.raw"), place.join("disk"));
     let (mut members, mut work, mut process) = serves(&place.join("old"), &[]).await?;
@@ -148,7 +148,7 @@ async fn read_only_root(place: &Path) -> Result<()> {
     }
     let data = root.join("data");
     let _volume = Mounted::with(&["--bind", &place.join("volume").display().to_string()], &data)?;
-    // The mount point itself, as a service is often told.
+    // The data directory is the mount point itself, as is common for services.
     let members = {
         let mut members = Members::below(&root, 1)?;
         members.dirs.insert(1, data);

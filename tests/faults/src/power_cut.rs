@@ -26,14 +26,14 @@ const CUTS_PER_RECORDING: u64 = 50;
 const CUTS_PER_CONTROL: u64 = 60;
 /// Recordings that a control is given until it loses something.
 const RECORDINGS_PER_CONTROL: u64 = 10;
-/// Red cuts of a control that are told in words.
+/// The number of a negative control's failing cuts that are printed.
 const RED_TOLD: u64 = 2;
 /// Every so many cuts the cluster is started again.
 const RESTART_EVERY: u64 = 10;
 /// A recording that used fewer segments of the log does not count.
 const SEGMENTS_MIN: u64 = 4;
 
-/// What is asked for.
+/// The arguments of `power-cut`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Asked {
     /// The file system
@@ -45,7 +45,7 @@ pub(crate) struct Asked {
     /// Which control runs with them; all three where it is not given
     #[arg(long, value_enum)]
     control: Option<Control>,
-    /// In order and torn alone, without subsets of what was not flushed
+    /// Only ordered and torn cuts, without subsets of the unflushed writes
     #[arg(long)]
     ordered: bool,
     /// Draws the load and the cuts
@@ -62,7 +62,7 @@ pub(crate) struct Asked {
     keep: PathBuf,
 }
 
-/// Which lies are told beside the honest run.
+/// The negative control that runs after the honest disk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Control {
     None,
@@ -83,7 +83,7 @@ impl Asked {
     }
 }
 
-/// What a cut left, for the next recording to begin with: the power goes again while members recover.
+/// The device after a cut, on which the next recording begins, so that the power fails again during recovery.
 struct Left {
     image: PathBuf,
     ledger: Ledger,
@@ -229,14 +229,14 @@ fn totals(asked: &Asked) -> Result<()> {
     Ok(())
 }
 
-/// In memory where that can be had: cuts are many, and what they are made of is large.
+/// A directory in memory if possible, because there are many cuts and the images are large.
 pub(crate) fn place() -> Result<TempDir> {
     let memory = Path::new("/dev/shm");
     let place = if memory.is_dir() { memory } else { Path::new("/tmp") };
     tempfile::Builder::new().prefix("raftmap-faults-").tempdir_in(place).or_broken("making a place")
 }
 
-/// One recording and its cuts. It begins with what `left` has, and otherwise leaves what its middle cut did.
+/// One recording and its cuts. It begins on the device in `left` if there is one, and otherwise stores its middle cut there.
 fn one_recording(
     asked: &Asked,
     lie: Option<Lie>,
@@ -330,7 +330,7 @@ fn record(
     Ok((ledger, segments, made.len() as u64))
 }
 
-/// Draws the cuts, in the order of what they need of the image.
+/// Draws the cuts, sorted by the number of log entries that each needs applied to the image.
 fn draw(asked: &Asked, lie: Option<Lie>, ledger: &Ledger, log: &BlockLog, seed: u64, cuts: u64) -> Vec<Cut> {
     let mut random = Random::new(seed ^ 0x0c07);
     let end = ledger.end.min(log.entries.len() as u64);
@@ -350,9 +350,8 @@ fn draw(asked: &Asked, lie: Option<Lie>, ledger: &Ledger, log: &BlockLog, seed: 
     drawn
 }
 
-/// When to cut: a third anywhere, a third right at an acknowledgement, a third right at an election; half of
-/// these a few writes later. What was promised before the recording began is due at its first write: cuts
-/// there would all be the one that it began with.
+/// When to cut: a third anywhere, a third at an acknowledgement, and a third at an election; half of the latter a few writes
+/// later. Inherited records are not targeted, because they all lie at position 0.
 fn moments(ledger: &Ledger, end: Moment, cuts: u64, random: &mut Random) -> Vec<Moment> {
     let (acked, elected) = (ledger.acked_here(), ledger.elected_here());
     let moment = |nth| {
@@ -374,7 +373,7 @@ pub(crate) fn mount_cut(image: &Image, log: &BlockLog, cut: &Cut, place: &Path) 
     let path = place.with_file_name(format!("cut-{}-{:x}.raw", cut.at, cut.seed));
     image.write_cut(log, cut, &path)?;
     let mounted = Mounted::mount(&path, place)?;
-    // The loop device keeps the file for as long as it is mounted; nothing is left behind then.
+    // The loop device keeps the unlinked file until the unmount.
     fs::remove_file(&path).or_broken("removing an image")?;
     Ok(mounted)
 }

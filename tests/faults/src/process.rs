@@ -1,5 +1,4 @@
-//! A member as a process of its own: the `raftmap` command, built with this program, behind whatever else it
-//! is to run under.
+//! A member as its own process: the `raftmap` command, built with this program, optionally under a wrapper command.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -19,10 +18,10 @@ use crate::error::{Result, Scenery, Stop};
 /// The log's bound of these members: with it, segments take 72 KiB, and some fifteen large values bring a
 /// snapshot.
 pub(crate) const LOG_BYTES: u64 = 64 * 1024;
-/// What the command ends with when the storage refuses.
+/// The command's exit code for a storage failure.
 pub(crate) const STORAGE: i32 = 5;
 
-/// Members, where they are and what they run under.
+/// The members' directories, addresses and certificates.
 #[derive(Clone, Debug)]
 pub(crate) struct Members {
     pub(crate) dirs: BTreeMap<u64, PathBuf>,
@@ -178,7 +177,7 @@ impl Process {
         None
     }
 
-    /// What it has said so far.
+    /// Its stderr so far.
     pub(crate) fn said(&self) -> Result<String> {
         let length = self.said.metadata().or_broken("reading a member's words")?.len();
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];

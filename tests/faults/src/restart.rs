@@ -15,7 +15,7 @@ use crate::ledger::{Ledger, Moment};
 
 const READY: Duration = Duration::from_secs(60);
 
-/// What is broken after a restart on the directories below `dir`; empty is green.
+/// Restarts the cluster on the directories below `dir`, and returns the violations.
 pub(crate) fn promises(dir: &Path, ledger: &Ledger, at: Moment) -> Result<Vec<Violation>> {
     let runtime =
         tokio::runtime::Builder::new_multi_thread().enable_all().build().or_broken("starting a runtime")?;
@@ -88,7 +88,7 @@ fn reads_back(map: &BTreeMap<Bytes, Pair>, ledger: &Ledger, at: Moment) -> Vec<S
     broken
 }
 
-/// The tokens of a value: `<generation.client.number>`, each with padding behind it.
+/// The tokens of a value: `<generation.client.number>`, each followed by padding.
 fn tokens(value: &[u8]) -> Vec<String> {
     text(value).split_inclusive('>').filter_map(|part| Some(part[part.find('<')?..].to_owned())).collect()
 }

@@ -18,7 +18,7 @@ const PATIENCE: Duration = Duration::from_secs(60);
 const SECOND: Duration = Duration::from_secs(1);
 static VALUE: [u8; 8_000] = [b'x'; 8_000];
 
-/// What is too much.
+/// The kind of overload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Strain {
     /// All members share one processor with 50 threads that never wait
@@ -153,7 +153,7 @@ async fn laggard(cluster: &Cluster) -> Result<()> {
     let slow = leader % 3 + 1;
     let limp = async || -> Result<()> {
         loop {
-            // Too short for its connection to end: what is sent to it has to wait somewhere.
+            // Too short for its connection to time out, so messages to it must be queued.
             cluster.processes[&slow].signal("STOP")?;
             sleep(SECOND).await;
             cluster.processes[&slow].signal("CONT")?;
@@ -256,7 +256,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// What `work` gives, and the most MiB that a member has meanwhile.
+    /// The result of `work`, and the member's peak memory in MiB meanwhile.
     async fn peak<T>(&self, id: u64, work: impl Future<Output = Result<T>>) -> Result<(T, u64)> {
         let (mut work, mut most) = (std::pin::pin!(work), 0);
         loop {

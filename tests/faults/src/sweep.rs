@@ -1,5 +1,5 @@
-//! A kill and an error at the n-th system call, for every n, of each part of a member's life: strace stands
-//! in the way of the one thread that does that part, because it counts calls by thread.
+//! Injects a kill or an error at the n-th system call, for every n, in each phase of a member's work. strace attaches to the
+//! one thread that runs the phase, because it counts calls by thread.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,7 +14,7 @@ use crate::process::{Ended, Members, Process, STORAGE};
 use crate::tools;
 use crate::work::Work;
 
-/// What is asked for.
+/// The arguments of `sweep`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Asked {
     /// One part alone: start, recover, append, rotate, snapshot or vote
@@ -37,7 +37,7 @@ const PLACES_MAX: u64 = 400;
 const RENAME: &str = "rename,renameat,renameat2";
 const UNLINK: &str = "unlink,unlinkat";
 const CALLS: [&str; 5] = ["fdatasync", "fsync", "pwrite64", RENAME, UNLINK];
-/// What writing a log alone does, what making a file does besides, and what taking away another one does.
+/// The system calls of appending to a log. Creating and removing files add those below.
 const WRITES: &[&str] = &["fdatasync", "pwrite64"];
 const MAKES: &[&str] = &["fdatasync", "fsync", "pwrite64", RENAME];
 const ALL: &[&str] = &CALLS;
@@ -45,7 +45,7 @@ const KILL: &str = "signal=KILL";
 const NO_SPACE: &str = "error=ENOSPC";
 const FAULTS: [&str; 3] = [KILL, "error=EIO", NO_SPACE];
 
-/// A part of a member's life.
+/// A phase of a member's work.
 struct Part {
     name: &'static str,
     /// The thread that does it; `None`: from the first instruction on, all threads.
@@ -178,7 +178,7 @@ impl Inject<'_> {
         ]
     }
 
-    /// Of an error the trace tells; a kill of ours shows in that somebody ended whom nobody else killed.
+    /// An injected error shows in the trace. An injected kill shows as an exit that this script did not cause.
     fn fired(&self, ended: Option<Ended>) -> bool {
         match self.fault {
             KILL => ended.is_some(),
@@ -200,7 +200,7 @@ impl Inject<'_> {
     }
 }
 
-/// What became of the member that was hit.
+/// The reaction of the member to the injection.
 enum Outcome {
     Killed,
     Stopped,
@@ -362,7 +362,7 @@ fn attach(process: &Process, thread: &str, inject: &Inject<'_>) -> Result<Child>
     Err(Stop::Broken("strace does not attach".into()))
 }
 
-/// A detached tracer writes its last words behind its tracee's end.
+/// A detached tracer writes its last lines after its tracee has exited.
 fn wait_for_trace(inject: &Inject<'_>) {
     let begin = Instant::now();
     while begin.elapsed() < Duration::from_secs(2) {

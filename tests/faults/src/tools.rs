@@ -46,7 +46,7 @@ fn on_path(program: &str) -> bool {
     std::env::split_paths(&path).any(|dir| dir.join(program).is_file())
 }
 
-/// Runs a program to its end; what it said on stderr is the error.
+/// Runs a program to its end. On failure, the error has its stderr.
 pub(crate) fn run(program: &str, arguments: &[&str]) -> Result<()> {
     let output = Command::new(program)
         .args(arguments)

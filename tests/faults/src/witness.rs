@@ -1,5 +1,5 @@
-//! Hears of elections where they happen: the node reports its role while it takes it up, before the first
-//! entry of its term can have brought anybody's vote to the disk by the way.
+//! Records elections from the node's log events. A node reports its role before the first entry of its term can have synced a
+//! vote as a side effect.
 
 use std::fmt::Debug;
 use std::sync::{Mutex, PoisonError};

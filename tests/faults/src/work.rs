@@ -1,4 +1,4 @@
-//! A little work for members that are about to suffer, and the check of what is left of it.
+//! A small workload to run before a fault, and the check that it has survived.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -16,7 +16,7 @@ const KEYS: u64 = 8;
 const TOKENS: u64 = 200;
 const READY: Duration = Duration::from_secs(60);
 
-/// What was acknowledged, what was tried.
+/// The writes that were acknowledged, refused and attempted.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Work {
     next: u64,
@@ -53,8 +53,8 @@ impl Work {
         Ok(())
     }
 
-    /// Writes until `count` more are acknowledged, the process has ended, or the patience has. Whether all
-    /// were.
+    /// Writes until `count` more are acknowledged, the process has exited, or `timeout` has passed. Returns whether all were
+    /// acknowledged.
     pub(crate) async fn write_some(
         &mut self,
         clerk: &Clerk,
@@ -124,7 +124,7 @@ async fn start(members: &Members, id: u64) -> Result<Node> {
     loop {
         match Node::start(members.config(id)).await {
             Ok(node) => return Ok(node),
-            // The life before may not be quite over.
+            // The previous process may still hold the lock.
             Err(_) if begin.elapsed() < Duration::from_secs(3) => {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
@@ -158,7 +158,7 @@ fn tokens(value: &[u8]) -> Vec<u64> {
 mod tests {
     use super::*;
 
-    /// A check that nothing can fail is none: each kind of forgery is told.
+    /// The check must be able to fail: it reports each kind of forged record.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_forged_acknowledgement_fails_the_read_back_check() {
         let place = tempfile::tempdir().unwrap();

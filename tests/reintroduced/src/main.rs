@@ -10,9 +10,9 @@
 //! cargo reintroduced --save          # and switches.patch made of it
 //! ```
 //!
-//! The suites are built once, of a copy of the tree that has the bugs, in a target folder of their own; each
-//! is run without a bug first and must be green, then with each bug that names it. What a run printed is kept
-//! beside the build. It ends with 1 if a suite is red without a bug, or stays green with one.
+//! The suites are built once, from a patched copy of the tree, in their own target folder. Each must first pass without a bug,
+//! and then runs with each bug that names it. The output of each run is kept beside the build. The exit code is 1 if a suite
+//! fails without a bug, or passes with one.
 
 #![allow(clippy::print_stdout, reason = "it prints a table")]
 
@@ -30,7 +30,7 @@ use run::Verdict;
 use suites::{Suite, Suites};
 use table::Bug;
 
-/// What is to be done.
+/// The action to take.
 #[derive(Clone, Copy)]
 enum Task {
     Run,
@@ -39,7 +39,7 @@ enum Task {
     Save,
 }
 
-/// What the command line asks for.
+/// The parsed command line.
 struct Asked {
     task: Task,
     numbers: Vec<u32>,

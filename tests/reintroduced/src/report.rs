@@ -1,4 +1,4 @@
-//! The table: a line for each bug, what was to find it and what came of that.
+//! The table: a line for each bug, with its suite and the outcome.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;

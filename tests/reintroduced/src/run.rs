@@ -1,4 +1,4 @@
-//! One run of a suite, with a bug or without, and what came of it.
+//! One run of a suite, with a bug or without, and its outcome.
 
 use std::fs::File;
 use std::path::Path;
@@ -7,24 +7,24 @@ use std::time::{Duration, Instant};
 
 use crate::suites::{Suite, Suites};
 
-/// A run that has not ended by then has found nothing: a test that hangs says nothing of what is wrong.
+/// A run that exceeds this has not detected the bug, because a hang identifies no defect.
 const TIME_LIMIT: Duration = Duration::from_secs(420);
 
-/// What came of it.
+/// The outcome of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Green,
-    /// A check said what is wrong.
+    /// An assertion failed.
     Red {
         test: String,
         seed: Option<u64>,
         words: String,
     },
-    /// The process asked for more memory than there is, in these words.
+    /// An allocation failed, with this message.
     NoMemory {
         words: String,
     },
-    /// It died without a word of any test: of what, nobody knows.
+    /// The process died without a test failure, for an unknown reason.
     Died {
         status: String,
     },
@@ -35,7 +35,7 @@ pub(crate) enum Verdict {
 }
 
 impl Verdict {
-    /// Whether this notices a bug. Worlds that miss a rare branch say nothing of what is wrong.
+    /// Whether this outcome detects a bug. An unreached coverage mark does not.
     pub(crate) fn is_red(&self) -> bool {
         match self {
             Self::Red { words, .. } => !words.starts_with("never met: "),
@@ -100,13 +100,13 @@ fn judge(status: ExitStatus, log: &Path) -> std::io::Result<Verdict> {
     Ok(red(&text).or_else(|| no_memory(&text)).unwrap_or_else(died))
 }
 
-/// What the allocator says before it ends a process.
+/// Finds the allocator's abort message.
 fn no_memory(text: &str) -> Option<Verdict> {
     let words = text.lines().find(|line| line.starts_with("memory allocation of "))?;
     Some(Verdict::NoMemory { words: words.into() })
 }
 
-/// The first test that failed, what its first panic said, and the seed it names.
+/// The first failed test, its first panic message, and the seed that it names.
 fn red(text: &str) -> Option<Verdict> {
     let failed = text.lines().find_map(|line| line.strip_prefix("test ")?.strip_suffix(" ... FAILED"));
     let section = format!("---- {} stdout ----", failed?);
@@ -118,7 +118,7 @@ fn red(text: &str) -> Option<Verdict> {
     Some(Verdict::Red { test, seed: seed(told), words: words.chars().take(160).collect() })
 }
 
-/// The number behind the first `_SEED=` or `seed `.
+/// The number after the first `_SEED=` or `seed `.
 fn seed(told: &str) -> Option<u64> {
     let behind = ["_SEED=", "seed "].iter().find_map(|word| told.split_once(word))?.1;
     let digits: String = behind.chars().take_while(char::is_ascii_digit).collect();

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 /// A test binary.
 struct Binary {
-    /// What bugs.tsv calls it.
+    /// Its name in bugs.tsv.
     name: &'static str,
     package: &'static str,
     /// The test target; none: the library's unit tests.
@@ -111,7 +111,7 @@ impl Suites {
 /// By a binary's name: the executable, and the folder it runs in.
 type Built = BTreeMap<&'static str, (PathBuf, PathBuf)>;
 
-/// Type-checks the libraries of a tree. What others made is taken from the product's `target`.
+/// Type-checks the libraries of a tree, reusing the dependencies in the product's `target`.
 pub(crate) fn check(tree: &Path, target: &Path) -> Result<(), String> {
     let words = ["check", "--locked", "--workspace", "--all-features", "--lib"];
     // Cargo knows packages by their place in a workspace, and would take these for the product's; but not
@@ -123,7 +123,7 @@ pub(crate) fn check(tree: &Path, target: &Path) -> Result<(), String> {
 
 fn cargo(tree: &Path, target: &Path) -> Command {
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
-    // What cargo told this process of its own package would make some build scripts run anew.
+    // The variables that cargo set for this package would make some build scripts run again.
     for (name, _) in std::env::vars_os() {
         if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|own| name.to_string_lossy().starts_with(own)) {
             cargo.env_remove(name);

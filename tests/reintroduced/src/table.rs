@@ -7,16 +7,15 @@ const TABLE: &str = include_str!("../bugs.tsv");
 /// A line.
 #[derive(Clone, Debug)]
 pub(crate) struct Bug {
-    /// What `RAFTMAP_BUG` and `bug(…)` call it.
+    /// Its number in `RAFTMAP_BUG` and `bug(…)`.
     pub(crate) number: u32,
     /// The suite that must go red; none where the bug cannot be put in, or nothing finds it yet.
     pub(crate) suite: Option<Suite>,
-    /// How the suite works: `random` (worlds or steps drawn from seeds), `all cases` (each place in its
-    /// turn), `schedule` (a world in which one thing goes wrong by hand, held to what must hold), `script` (a
-    /// golden trace) or `unit`.
+    /// How the suite works: `random` (worlds or steps drawn from seeds), `all cases` (every crash point in turn), `schedule` (a
+    /// world with one scripted fault, checked against the invariants), `script` (a golden trace) or `unit`.
     pub(crate) kind: String,
     pub(crate) name: String,
-    /// Who shipped it.
+    /// The system that shipped it.
     pub(crate) source: String,
     /// Where the switch is, or why there is none.
     pub(crate) place: String,

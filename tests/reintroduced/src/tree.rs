@@ -1,5 +1,5 @@
-//! The tree with the known bugs in it: a copy, for the product has none of them. `switches.patch` puts each
-//! behind its number, and `RAFTMAP_BUG` says which one is on.
+//! A copy of the tree with the known bugs in it. `switches.patch` guards each bug by its number, and `RAFTMAP_BUG` selects the
+//! active one.
 //!
 //! The copy is a repository of its own, whose index has the product as it is: `git diff` there is the patch.
 
@@ -36,11 +36,11 @@ pub(crate) fn edit(root: &Path, target: &Path) -> Result<String, String> {
     })
 }
 
-/// Makes the patch of what was edited.
+/// Writes the edits as the new patch.
 pub(crate) fn save(root: &Path, target: &Path) -> Result<String, String> {
     let copy = target.join("edit");
     let changed = git(&copy, &["diff", "--no-color", "--no-ext-diff"])?;
-    // Hashes would change with every line of these files, and nobody needs them.
+    // The hashes are not needed, and would change with every edit of these files.
     let patch: String = changed.split_inclusive('\n').filter(|line| !line.starts_with("index ")).collect();
     fs::write(root.join(PATCH), patch).map_err(failed(Path::new(PATCH)))?;
     fs::remove_dir_all(&copy).map_err(failed(&copy))?;
@@ -86,7 +86,7 @@ fn failed(path: &Path) -> impl FnOnce(std::io::Error) -> String {
     move |error| format!("{}: {error}", path.display())
 }
 
-/// What it printed, or what it found wrong.
+/// Returns git's output, or its error lines.
 fn git(folder: &Path, words: &[&str]) -> Result<String, String> {
     let output = Command::new("git").current_dir(folder).args(words).output();
     let output = output.map_err(|error| format!("cannot run git in {}: {error}", folder.display()))?;
@@ -94,7 +94,7 @@ fn git(folder: &Path, words: &[&str]) -> Result<String, String> {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let said = String::from_utf8_lossy(&output.stderr);
-    // Of a patch that does not fit, the lines that were looked for follow the first of these words.
+    // For a patch that does not apply, git prints the expected lines after this prefix.
     let searched = |line: &&str| line.starts_with("error: while searching for");
     let wrong = |line: &&str| line.starts_with("error: ") || line.starts_with("fatal: ");
     Err(said.lines().filter(wrong).filter(|line| !searched(line)).collect::<Vec<_>>().join("\n"))

@@ -11,7 +11,7 @@ use super::fixtures::v0_2::ALONE;
 use super::json::check;
 use super::operate::start_all;
 
-/// A command's words, its exit code, and the fields of its last line, as `json::has` reads them.
+/// A command's arguments, its exit code, and the fields of its last line, as `json::assert_json_fields` reads them.
 pub(super) type Call = (&'static str, i32, &'static str);
 
 pub(super) fn exit_code(words: &str) -> Option<i32> {

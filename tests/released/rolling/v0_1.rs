@@ -46,7 +46,7 @@ async fn an_upgraded_cluster_replaces_a_disk_under_clients_of_both_versions() {
     assert!(refused.code != Some(0) && refused.stderr.contains("version"), "{refused:?}");
 }
 
-/// Nobody there remembers its disk: neither 0.1.0, nor this one beside a log of that.
+/// No member remembers its disk id: neither 0.1.0, nor this build on a log of 0.1.0.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_wiped_during_an_upgrade_has_no_vote_until_it_has_caught_up() {
     let (old, new) = (V0_1.server(), Program::current());

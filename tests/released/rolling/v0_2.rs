@@ -64,7 +64,7 @@ async fn an_upgrade_becomes_final_under_load_and_released_clients_go_on() {
     assert!(refused.stderr.contains("version 4"), "{refused:?}");
 }
 
-/// Behind the end of such a log lie intact frames of the segment's earlier use.
+/// After the end of such a log lie intact frames from the segment's earlier use.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_log_in_recycled_segments_is_opened_by_the_release_after_a_kill() {
     let folder = unpack();

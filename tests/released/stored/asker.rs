@@ -1,4 +1,4 @@
-//! A client that speaks for itself, message by message: a clerk never asks again for what it was answered.
+//! A client that sends raw protocol messages, because a `Clerk` never retries a request that was answered.
 
 use std::net::SocketAddr;
 

@@ -1,4 +1,4 @@
-//! What each release stored, opened by this build.
+//! The files of each release, opened by this build.
 
 #[allow(dead_code, reason = "the suite `upgrades` uses the rest")]
 mod asker;

@@ -1,7 +1,7 @@
-//! What may be taken from one disk. Damage that a node sees may leave one good copy of an acknowledged
-//! record: the others halt and wait for theirs. What is lost unseen must be on a majority without it, and no
-//! promise may be forgotten that could elect a second leader: beyond that no cluster can help itself, so no
-//! fault goes there but where a test asks for it.
+//! The fault atlas: which damage to one disk a cluster can survive. Damage that a node detects may leave a single good copy of
+//! an acknowledged record, because the damaged nodes halt. Anything lost undetected must be on a majority without this node,
+//! and no vote may be lost that could elect a second leader. No cluster survives more, so no fault exceeds these bounds unless
+//! a test asks for it.
 
 use raftmap::storage::model::ModelFs;
 use raftmap::storage::types::{Index, Term};
@@ -9,25 +9,25 @@ use raftmap::storage::types::{Index, Term};
 use crate::node::Node;
 use crate::shadow::{Log, Mark};
 
-/// What was done to a node's disk beyond crashes.
+/// Damage to a node's disk beyond crashes.
 #[derive(Debug, Default)]
 pub enum Harm {
     #[default]
     None,
-    /// The disk holds less than the cache shows: what that means is seen when the cache is gone.
+    /// The disk holds less than the page cache shows. The effect appears when the cache is dropped.
     Latent,
     /// The directory does not open any more. A copy from before the damage is kept.
     Spoiled(ModelFs),
 }
 
-/// What a node would find on a disk.
+/// The result of recovering a disk.
 #[derive(Debug)]
 pub enum Verdict {
     /// Everything that was durable.
     Whole,
-    /// Less, and nothing tells it so.
+    /// Durable state is missing, and recovery does not detect that.
     Less(Log),
-    /// Damage, in words.
+    /// Recovery refuses the disk, with this message.
     Refused(String),
 }
 
@@ -35,7 +35,7 @@ pub fn majority(nodes: usize) -> usize {
     nodes / 2 + 1
 }
 
-/// What the node in this place would find on `disk`.
+/// The result of recovering `disk` as this node.
 pub fn verdict(node: &Node, disk: &ModelFs) -> Verdict {
     let found = node.look(disk).and_then(|recovered| Log::of(&recovered));
     match found {
@@ -45,7 +45,7 @@ pub fn verdict(node: &Node, disk: &ModelFs) -> Verdict {
     }
 }
 
-/// Whether the node in this place may go on from there.
+/// Whether the cluster survives this node continuing with this recovery result.
 pub fn permits(nodes: &[Node], at: usize, committed: &[Mark], verdict: &Verdict) -> bool {
     match verdict {
         Verdict::Whole => true,
@@ -78,7 +78,7 @@ fn sound_others(nodes: &[Node], at: usize) -> Vec<&Node> {
     (0..nodes.len()).filter(sound).map(|other| &nodes[other]).collect()
 }
 
-/// Whether the others hold everything that would be forgotten if the node in this place held `found` instead.
+/// Whether the other nodes cover everything that this node would lose if it held only `found`.
 fn spares(nodes: &[Node], at: usize, committed: &[Mark], found: &Log) -> bool {
     let others = sound_others(nodes, at);
     let majority = majority(nodes.len());
@@ -86,8 +86,7 @@ fn spares(nodes: &[Node], at: usize, committed: &[Mark], found: &Log) -> bool {
         && entries(&others, &nodes[at], committed, found, majority)
 }
 
-/// Its term: nobody of an older one may find a majority with it. Its vote: nobody else may find one in that
-/// term.
+/// Losing its term must not give a leader of an older term a majority, and losing its vote must not give another candidate one.
 fn promises(others: &[&Node], node: &Node, nodes: usize, found: &Log) -> bool {
     let (had, has) = (node.shadow.durable.hard_state, found.hard_state);
     let beyond =
@@ -108,8 +107,8 @@ fn promises(others: &[&Node], node: &Node, nodes: usize, found: &Log) -> bool {
     nodes - bound.count() < majority(nodes)
 }
 
-/// Each entry: a majority has it without this node, or nobody else has, be it on its way to a disk, and so
-/// nobody counts it.
+/// Each lost entry is either on a majority without this node, or on no other node (not even in flight to a disk) and so
+/// uncounted.
 fn entries(others: &[&Node], node: &Node, committed: &[Mark], found: &Log, majority: usize) -> bool {
     let durable = &node.shadow.durable;
     let below = (found.base.index.0..durable.base.index.0)

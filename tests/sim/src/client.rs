@@ -19,7 +19,7 @@ use crate::recipes::Recipes;
 use crate::setup::{Sabotage, Setup, address, place};
 use crate::world::{Event, World};
 
-/// What a server that cannot be reached costs before a client gives the connection up.
+/// The time after which a client gives up connecting to an unreachable server.
 const HANDSHAKE: Duration = Duration::from_millis(500);
 /// A connection on which nothing arrives any more is noticed after this.
 const IDLE: Duration = Duration::from_millis(1_500);
@@ -35,11 +35,11 @@ pub struct Client {
     pub recipes: Recipes,
     /// The connection to each server.
     links: BTreeMap<ServerId, u64>,
-    /// What each server last said about its cluster.
+    /// The cluster information that each server last reported.
     told: BTreeMap<ServerId, ServerInfo>,
     /// The pack that is being filled, by connection.
     packs: BTreeMap<u64, Vec<u8>>,
-    /// Calls under way, by their place in the history.
+    /// Calls in flight, each with its index in the history.
     calls: BTreeMap<CallId, usize>,
     tokens: u64,
     wake: Option<Duration>,
@@ -115,7 +115,7 @@ impl World {
         self.called(at, call, key, what);
     }
 
-    /// A call that a script wants, until it has an end; its place in the history.
+    /// Starts a call for a script, and returns its index in the history.
     pub fn call(&mut self, at: usize, key: &str, what: What) -> usize {
         let (now, deadline) = (self.now, self.now + self.setup.load.deadline);
         let name = Bytes::copy_from_slice(key.as_bytes());
@@ -209,7 +209,7 @@ impl World {
         self.client_acts(client);
     }
 
-    /// What a node says about its cluster.
+    /// The cluster information that a node reports to clients.
     pub fn server_info(&self, node: usize) -> ServerInfo {
         let admission = self.admission(node);
         let era = admission.and_then(|admission| admission.era());
@@ -311,8 +311,7 @@ impl World {
         self.client_acts(connection.client);
     }
 
-    /// A client's process dies and begins anew: nobody asks again for what it called, and its session stays
-    /// behind.
+    /// A client's process crashes and restarts. Its calls are never retried, and its session is abandoned.
     pub fn restart_client(&mut self) {
         let at = self.nemesis.place(self.clients.len());
         self.trace.sometimes("a client began anew");
@@ -442,7 +441,7 @@ impl World {
     }
 }
 
-/// What it asks of the map; `None` for a read.
+/// The command for this kind of call; `None` for a read.
 fn command(key: Bytes, what: &What) -> Option<Command> {
     let bytes = |text: &String| Bytes::copy_from_slice(text.as_bytes());
     match what {

@@ -1,6 +1,5 @@
-//! Clocks that leap: a node's monotonic clock goes on by seconds or an hour at once, as after a suspended
-//! machine. Many timers are over at that moment; at most one campaign may come of it. And clocks that stand
-//! still for a while, in a process that runs.
+//! Clock faults. A node's monotonic clock jumps forward by seconds or an hour, as after a suspend: many timers expire at once,
+//! and at most one campaign may result. Or the clock freezes for a while in a running process.
 
 use std::time::Duration;
 
@@ -10,10 +9,10 @@ use raftmap::storage::types::Batch;
 use crate::process::TICK;
 use crate::world::{Event, World};
 
-/// A leap, and what came of it.
+/// A clock jump, and the campaigns that followed.
 #[derive(Clone, Copy, Debug)]
 pub struct Leap {
-    /// It began in this life: the next one has timers of its own.
+    /// The process in which it happened. The next process has its own timers.
     pub life: u64,
     pub until: Duration,
     pub campaigns: u64,
@@ -70,7 +69,7 @@ impl World {
         let node = &mut self.nodes[at];
         let (id, before) = (node.id(), node.shadow.log.hard_state);
         if batch.hard_state.is_some_and(|state| state.vote == Some(id) && state != before)
-// Who is handed the lead campaigns as well.
+// The target of a leadership transfer also campaigns.
 && !self.setup.faults.members && let Some(leap) = node.leap.as_mut()
             && (leap.life == node.lives && self.now < leap.until)
         {

@@ -1,5 +1,5 @@
-//! Disks that are harmed beyond crashes, and directories that somebody puts older or other ones in place of.
-//! The atlas has its say before each; what it does not permit does not happen.
+//! Disk damage beyond crashes, and directories that are replaced by older or other ones. Each fault happens only if the fault
+//! atlas permits it.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,20 +16,20 @@ use crate::node::CLUSTER;
 use crate::setup::Sabotage;
 use crate::world::{Event, World};
 
-/// What somebody does with a stopped node's directory.
+/// An operation on a stopped node's directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Directory {
-    /// An older copy takes its place.
+    /// An older copy replaces it.
     Older,
     /// It is emptied.
     Emptied,
-    /// A copy of it takes its place: the original is gone.
+    /// A current copy replaces it, and the original is gone.
     Copied,
     /// After damage: the copy from before it is brought back.
     Mended,
 }
 
-/// How often somebody asks the atlas before giving up.
+/// How often a swap that the fault atlas forbids is retried.
 const PATIENCE: u32 = 20;
 
 impl World {
@@ -66,8 +66,7 @@ impl World {
         node.disk.fail(Fault { on: Some(Op::SyncData), after, effect, lasting: false });
     }
 
-    /// The next segments that are mapped show a wrong bit: whoever reads that entry back stops, and finds it
-    /// sound later.
+    /// The next mapped segments show a flipped bit. A node that reads that entry stops, and finds it intact after a restart.
     fn misread(&mut self, at: usize, seed: u64) {
         // Seen when the entry is read back, perhaps much later.
         self.nodes[at].excuse.harmed = true;
@@ -75,8 +74,8 @@ impl World {
         self.nodes[at].disk.fail(misread);
     }
 
-    /// Until the faults end, a harmed disk gives nothing back that its snapshot stands for. One wrong bit is there
-    /// too seldom for a soak to meet it.
+    /// Until the faults end, a damaged disk fails every read of entries that its snapshot covers. A single flipped bit is hit
+    /// too seldom for a soak run.
     pub fn as_read_back(&self, at: usize, input: Input) -> Input {
         let node = &self.nodes[at];
         let (Input::EvictedRead(Ok(entries)), Some(life)) = (&input, &node.life) else { return input };
@@ -88,8 +87,7 @@ impl World {
         }
     }
 
-    /// What a crash leaves of a node's disk. Where that would be more harm than the atlas permits, the cache
-    /// survives.
+    /// Gives the node its disk after a crash. If the fault atlas forbids the resulting loss, the page cache survives.
     pub fn fall(&mut self, at: usize, disk: ModelFs, whole: ModelFs, crash: Crash) {
         if matches!(self.nodes[at].harm, Harm::Latent) && crash != Crash::Kill {
             let found = verdict(&self.nodes[at], &disk);
@@ -128,7 +126,7 @@ impl World {
 
     // ---- Harm while the node does not run ----
 
-    /// The node stops, and what is on its disk is harmed.
+    /// Stops a node, and damages its disk.
     pub fn harm_resting(&mut self) {
         let at = self.nemesis.place(self.nodes.len());
         if !matches!(self.nodes[at].harm, Harm::None) || self.nodes[at].locked_out {
@@ -160,8 +158,7 @@ impl World {
         self.after(Duration::from_millis(50), Event::Start(at));
     }
 
-    /// A node whose directory is damaged was asked to start: it must say where, and leave every file as it
-    /// is.
+    /// A node with a damaged directory has refused to start. It must name the file, and change no file.
     pub fn refused(&mut self, at: usize, before: &[(PathBuf, Vec<u8>)], error: &str) {
         assert!(error.contains("/disk/"), "node {} does not say which file is damaged: {error}", at + 1);
         assert!(files(&self.nodes[at].disk) == before, "node {} refuses, and has touched its files", at + 1);
@@ -182,7 +179,7 @@ impl World {
 
     // ---- Directories ----
 
-    /// Somebody stops a node, and puts something else in its directory's place.
+    /// Stops a random node, and replaces its directory.
     pub fn swap_directory(&mut self) {
         let at = self.nemesis.place(self.nodes.len());
         if !matches!(self.nodes[at].harm, Harm::None) || self.nodes[at].locked_out {
@@ -199,7 +196,7 @@ impl World {
         self.swap(at, what);
     }
 
-    /// As soon as the atlas permits it.
+    /// The swap happens as soon as the fault atlas permits it.
     pub fn swap(&mut self, at: usize, what: Directory) {
         let crash = self.draw_crash();
         self.crash(at, crash);
@@ -250,13 +247,13 @@ impl World {
             Directory::Mended => "a sound copy was brought back",
         });
         let sound = disk.kill();
-        // A copy has what its original had, be it seen by then or not.
+        // A copy has its original's damage, detected or not.
         self.nodes[at].excuse.harmed &= what != Directory::Emptied;
         self.settle(at, disk, sound, found, Harm::None);
         true
     }
 
-    /// Somebody starts a second process on a running node's directory, and another node on a copy of it.
+    /// Starts a second process on a running node's directory, and another node on a copy of it. Both must be refused.
     pub fn strangers(&mut self) {
         let at = self.nemesis.place(self.nodes.len());
         let node = &self.nodes[at];
@@ -306,7 +303,7 @@ pub fn files(disk: &ModelFs) -> Vec<(PathBuf, Vec<u8>)> {
         .collect()
 }
 
-/// A bit in a file that counts, often one that says something.
+/// A bit in a segment, snapshot or NODE file, usually before its trailing zeros.
 fn place(disk: &ModelFs, dice: &mut Dice) -> Option<(PathBuf, usize, u8)> {
     let files = files(disk);
     let (path, bytes) = files.get(dice.place(files.len()))?;
@@ -315,7 +312,7 @@ fn place(disk: &ModelFs, dice: &mut Dice) -> Option<(PathBuf, usize, u8)> {
     Some((path.clone(), dice.place(end.max(1)), dice.below(8) as u8))
 }
 
-/// One kind of damage to one file; its name, where there was anything to harm.
+/// Applies one kind of damage to one file. Returns its coverage mark, if there was a file to damage.
 pub fn spoil(disk: &ModelFs, dice: &mut Dice) -> Option<&'static str> {
     let (path, byte, bit) = place(disk, dice)?;
     let kind = file_kind(disk, &path);
@@ -346,7 +343,7 @@ pub fn spoil(disk: &ModelFs, dice: &mut Dice) -> Option<&'static str> {
     }
 }
 
-/// One bit, by what it was a bit of.
+/// The coverage marks of a flipped bit, by the kind of file.
 const ROTTED: [&str; 4] = [
     "bits rotted in a snapshot",
     "bits rotted in NODE",

@@ -27,7 +27,7 @@ impl Dice {
         self.0.below(bound)
     }
 
-    /// A place in something of this length.
+    /// An index below `length`.
     pub fn place(&mut self, length: usize) -> usize {
         self.below(length as u64) as usize
     }

@@ -1,5 +1,4 @@
-//! What a node's other threads do: the log writer's, and the jobs'. What they call done is held against the
-//! disk.
+//! A node's log writer thread and job threads. Their durability reports are checked against the disk.
 
 use std::time::Duration;
 
@@ -19,8 +18,8 @@ use crate::shadow::Log;
 use crate::table_jobs::{is_on_tables, with_fault};
 use crate::world::{Inner, World};
 
-/// Every so many batches, or more, what is durable is compared with the disk. Recovery does so after each
-/// crash too, but what a log calls durable too early is there by then.
+/// The fewest batches between two comparisons of the durable state with the disk. Recovery also compares them after each crash,
+/// but by then a premature durability report may have come true.
 const LOOK_EVERY: u64 = 128;
 /// The same where the seed wants it often.
 const LOOK_OFTEN: u64 = 32;
@@ -98,8 +97,7 @@ impl World {
         node.sync * node.slowness * self.latencies.between(500, 1_500) as u32 / 1_000
     }
 
-    /// So many times as long as a sync, but for disks that are slow enough already: nothing is to outlast a
-    /// world's end.
+    /// `times` as long as a sync, but capped on disks that are already slow, so that no job outlasts the world.
     pub(crate) fn lengthy(&mut self, at: usize, times: u32) -> Duration {
         let time = self.disk_time(at);
         time.max((time * times).min(Duration::from_secs(1)))
@@ -151,8 +149,8 @@ impl World {
         }
     }
 
-    /// What the log has called durable is out of the cache: the witness behind it alone is not. That the disk
-    /// has it where it belongs is looked up more seldom.
+    /// Everything reported durable has left the page cache. Only the SYNCED frame after it may be unsynced. The disk's contents
+    /// are checked less often.
     fn is_synced(&self, at: usize) -> Result<(), String> {
         let node = &self.nodes[at];
         if !self.setup.watched || matches!(node.harm, Harm::Latent) {
@@ -166,8 +164,7 @@ impl World {
         Err(format!("{} calls a batch durable, and {bytes} bytes of its log are not synced", node.id()))
     }
 
-    /// Whether the disk is to be looked at after this batch: that reads all of it, so more seldom where it
-    /// holds much.
+    /// Whether to check the disk after this batch. The check reads the whole disk, so it is rarer on a fuller disk.
     fn looks_after(&mut self, at: usize, batch: u64) -> bool {
         let node = &mut self.nodes[at];
         let Some(life) = &mut node.life else { return false };
@@ -181,7 +178,7 @@ impl World {
         true
     }
 
-    /// What the log has just called durable is on the disk itself, and within its bound there.
+    /// Everything that the log has just reported durable is on the disk itself, and within the log's bound.
     fn look_at_disk(&mut self, at: usize) {
         let node = &self.nodes[at];
         if matches!(node.harm, Harm::Latent) {
@@ -345,7 +342,7 @@ impl World {
     }
 }
 
-/// One frame that says what was synced before it: SYNCED, or OPEN where a segment begins (FORMAT.md).
+/// Whether the bytes are one frame that records an earlier sync: SYNCED, or OPEN at the start of a segment (FORMAT.md).
 fn is_witness(bytes: &[u8]) -> bool {
     // In a recycled file the zeros up to the end of the page are a change too, and the first bytes may happen to be none.
     let length = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);

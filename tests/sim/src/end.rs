@@ -1,5 +1,5 @@
-//! The end of a world: the faults stop, a majority is healed, and everything must come right within bounded
-//! time, a minority that stays broken or not. Then what clients saw is judged, and what the disks hold.
+//! The end of a world: the faults stop, a majority is healed, and the cluster must converge within a bounded time, even if a
+//! minority stays broken. Then the clients' history and the disks are checked.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -18,19 +18,19 @@ use crate::net::End;
 use crate::node::Node;
 use crate::world::{Event, World};
 
-/// How long clients go on when the faults are over.
+/// How long clients continue after the faults have ended.
 const AFTERMATH: Duration = Duration::from_millis(800);
-/// By then everything must have come right.
+/// The cluster must have converged within this time.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 /// A member that has applied nothing for so long is not catching up.
 const STALLED: Duration = Duration::from_secs(1);
-/// A member that lacks more entries than this is far behind.
+/// A member that lacks more entries than this counts as far behind.
 const FAR: u64 = 100;
 /// How long members that are far behind may be catching up: several may share a slow disk, an entry at a time.
 const CATCHING_UP_MAX: Duration = Duration::from_secs(4_000);
-/// The longest election timeout of clusters whose level rises by itself while a world has patience.
+/// Up to this election timeout, the cluster version rises by itself within the recovery timeout.
 const HASTY: Duration = Duration::from_millis(250);
-/// How often that is looked at.
+/// How often convergence is checked.
 const LOOK: Duration = Duration::from_millis(50);
 /// Syncs of a disk that hangs take this many times as long.
 const HUNG: u32 = 1_000_000;
@@ -56,24 +56,24 @@ const SEGMENT_HEADER: u64 = 4096;
 /// The snapshot in force, the one before it, and one that never came whole.
 const SNAPSHOTS_LEFT: u64 = 3;
 
-/// What broke off is dropped when the next one begins.
+/// An interrupted transfer's file is removed when the next transfer begins.
 const UNFINISHED_LEFT: usize = 1;
 
 fn is_unfinished(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("tmp-"))
 }
 
-/// What all healthy members have applied in the calm.
+/// The index that all healthy members have applied since the faults ended.
 #[derive(Debug, Default)]
 pub struct Gained {
     applied: u64,
     since: Duration,
-    /// For how long the last one was far behind, and coming nearer.
+    /// For how long the slowest member was far behind and making progress.
     catching_up: Duration,
 }
 
 impl World {
-    /// Faults are over: from here on everything must come right.
+    /// Ends the faults. From here on, the cluster must converge.
     pub fn calm_down(&mut self) {
         self.trace.note(self.now, 0, "calm", 0, 0);
         self.calm = Some(self.now);
@@ -95,14 +95,14 @@ impl World {
                 self.mend(at);
             }
         }
-        // Where elections take long, nobody waits until the first configuration comes by itself.
+        // With long election timeouts, force the first configuration instead of waiting for it.
         if self.setup.speaks.may_change() && self.setup.timing.election_max > HASTY {
             self.want(AdminRequest::Revoke([1; 32]));
         }
         self.come_to_an_end();
     }
 
-    /// Clients go on for a while, and then all must come to rest.
+    /// Clients continue for a while, and then the cluster must converge.
     pub fn come_to_an_end(&mut self) {
         self.after(AFTERMATH, Event::StopClients);
         self.after(AFTERMATH, Event::Look);
@@ -184,8 +184,8 @@ impl World {
                 let patience = if self.last_one_gains() { 20 * PATIENCE } else { patience };
                 let patience = patience + self.gained.catching_up.min(CATCHING_UP_MAX);
                 assert!(since < patience, "{since:?} after the last fault: {why}");
-                // A client that has not got through yet goes on, and all of them while somebody broken leads:
-                // a disk that hangs is noticed by the next write.
+                // A client that has not been served yet continues, and so do all clients while a broken node leads: only the
+                // next write reveals a hung disk.
                 let led = self.healthy().any(leads);
                 for at in 0..self.clients.len() {
                     if self.clients[at].is_quiet() && !(self.got_through(at) && self.has_written() && led) {
@@ -199,7 +199,7 @@ impl World {
         }
     }
 
-    /// Whether the member that is furthest behind has just come nearer: small appends, each read from a slow disk, take long.
+    /// Whether the slowest member has just made progress. Small appends, each read from a slow disk, take long.
     fn last_one_gains(&mut self) -> bool {
         let applied = |node: &Node| node.life.as_ref().map_or(0, |life| life.replica.map().applied_index().0);
         let least = self.healthy().map(applied).min().unwrap_or(0);
@@ -225,7 +225,7 @@ impl World {
         self.nodes.iter().enumerate().filter(counts).map(|(_, node)| node)
     }
 
-    /// One leader, everybody healthy with the same state and nothing left in hand, every call at its end.
+    /// There is one leader, all healthy nodes have the same state and no pending work, and every call has ended.
     fn settled(&self) -> Result<(), String> {
         for (at, client) in self.clients.iter().enumerate() {
             if !client.is_quiet() || !self.got_through(at) {
@@ -271,7 +271,7 @@ impl World {
         if states.iter().all(alike) { Ok(()) } else { Err(format!("not alike: {states:?}")) }
     }
 
-    /// Looks at everything that must hold at the end, when all nodes run but those that stay broken.
+    /// Checks the final invariants, when all nodes run except those that stay broken.
     pub fn judge(&mut self) {
         for at in 0..self.nodes.len() {
             self.note_struck(at);
@@ -286,7 +286,7 @@ impl World {
             self.must(self.keeps_little(at));
             let checked = self.watch.digest(node.id(), applied, digest);
             self.must(checked);
-            // What a power cut at the very end would leave.
+            // The disk after a power cut at the very end.
             let latent = matches!(node.harm, Harm::Latent);
             let disk = if latent { node.disk.kill() } else { node.disk.cut(Cut::LoseAll) };
             let recovered = self.must(self.nodes[at].look(&disk));
@@ -322,7 +322,7 @@ impl World {
         self.history.extend(history::closing(&self.history, &last, map.applied_index().0));
     }
 
-    /// What clients saw can be true.
+    /// The clients' history is linearizable.
     pub fn judge_history(&mut self) {
         let verdict = history::judge(&self.history);
         self.must(if verdict.is_clean() { Ok(()) } else { Err(verdict.to_string()) });
@@ -337,7 +337,7 @@ impl World {
         ]);
     }
 
-    /// What is behind the snapshot is gone from the disk too, in whole segments.
+    /// Entries that the snapshot covers are gone from the disk too, in whole segments.
     fn keeps_little(&self, at: usize) -> Result<(), String> {
         let node = &self.nodes[at];
         let Some(bound) = self.watch.bound(node).filter(|_| !matches!(node.harm, Harm::Latent)) else {

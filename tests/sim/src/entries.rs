@@ -1,5 +1,5 @@
-//! Log Matching over all logs of a world, and all lives of its nodes (Raft paper 5.3): an index and a term
-//! tell an entry's bytes, and the entry before it; so by induction they tell everything before it.
+//! Log Matching over all logs of a world, across restarts (Raft paper 5.3). An index and a term determine an entry's bytes and
+//! its predecessor, and so by induction all earlier entries.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use crate::shadow::{Log, Mark, marks};
 pub struct Entries(BTreeMap<(Index, Term), (u32, Option<Term>)>);
 
 impl Entries {
-    /// A node that is alone leads before its vote is durable, as nobody else need hear of it: a crash may
-    /// forget the term, and what was written in it.
+    /// A sole voter leads before its vote is durable, because no other node learns of it. A crash may lose the term and its
+    /// entries.
     pub fn forget_above(&mut self, term: Term) {
         self.0.retain(|(_, of), _| *of <= term);
     }
@@ -42,7 +42,7 @@ impl Entries {
     }
 }
 
-/// Leader Completeness (Raft paper 5.4): whoever leads has everything that was committed in earlier terms.
+/// Leader Completeness (Raft paper 5.4): a leader has every entry that was committed in earlier terms.
 pub fn complete(
     id: NodeId,
     term: Term,

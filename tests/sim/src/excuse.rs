@@ -1,14 +1,14 @@
-//! When a node may fail: from the moment a fault is ordered for its disk until the disk is well again and
-//! what was under way then has ended; and where bits have rotted, as long as that directory is in use. At any
-//! other time a node that stops, refuses to start or cannot write a snapshot is a failure.
+//! When a node may fail: from the injection of a disk fault until the disk is healthy again and the operations then in flight
+//! have ended; and after bit rot, for as long as that directory is in use. At any other time, a node that stops, refuses to
+//! start or cannot write a snapshot fails the test.
 
 use std::time::Duration;
 
 use crate::world::{Event, World};
 
-/// How often somebody looks whether it is over, at least.
+/// The shortest interval between two checks of the disk's health.
 const LOOK: Duration = Duration::from_millis(300);
-/// Disk operations that may be under way one behind the other, in usual syncs.
+/// The disk operations that may be queued, measured in typical syncs.
 const UNDER_WAY: u32 = 16;
 
 /// See the module's description.
@@ -16,9 +16,9 @@ const UNDER_WAY: u32 = 16;
 pub struct Excuse {
     /// A fault is or was on order, not long ago.
     holds: bool,
-    /// What is on its disk was harmed. Where it opens all the same, a read may still come upon it.
+    /// Its disk was damaged. Even if it opens, a later read may hit the damage.
     pub harmed: bool,
-    /// The disk was well at the last look, and the process ran and knew of all that had failed.
+    /// At the last check the disk was healthy, and the process ran and had seen every failure.
     well: bool,
     /// The slowest that its disk was meanwhile.
     slowness: u32,
@@ -30,7 +30,7 @@ impl Excuse {
         self.holds || self.harmed
     }
 
-    /// It may stop for this reason. Harm alone excuses a node only if that says where in which file it is.
+    /// Whether it may stop for this reason. With damage alone, the reason must name the offset in a file.
     pub fn covers(&self, why: &str) -> bool {
         self.holds || self.harmed && why.contains("offset")
     }
@@ -47,7 +47,7 @@ impl World {
         }
     }
 
-    /// It ends at the second look at which all is well.
+    /// The allowance ends at the second consecutive check that finds the disk healthy.
     pub fn end_excuse(&mut self, at: usize) {
         let node = &mut self.nodes[at];
         let life = node.life.as_ref();

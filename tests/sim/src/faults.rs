@@ -1,4 +1,4 @@
-//! What goes wrong, drawn from what the seed allows.
+//! Fault injection, among the kinds that the seed enables.
 
 use std::time::Duration;
 
@@ -69,7 +69,7 @@ pub fn names(faults: &Faults, nodes: usize) -> Vec<String> {
     kinds(faults, nodes).into_iter().map(|kind| format!("{kind:?}")).collect()
 }
 
-/// Faults that are ordered and strike later, if at all: by these marks one can tell.
+/// Faults that are armed and take effect later, if at all. These marks show that they did.
 pub const LATER: [(&str, &[&str]); 11] = [
     ("BadLink", &["one direction of a link was slow"]),
     ("CrashLoop", &["a node was in a crash loop"]),
@@ -126,7 +126,7 @@ pub const LATER: [(&str, &[&str]); 11] = [
     ),
 ];
 
-/// What may happen whenever a node ends, comes back, or everything ends.
+/// Faults outside the schedule, which accompany a crash, a recovery or the end of the world.
 pub const TORN: &str = "torn";
 pub const IN_RECOVERY: &str = "in recovery";
 pub const CRIPPLED: &str = "crippled";
@@ -134,7 +134,7 @@ pub const TOTAL: &str = "total damage";
 /// There is no sense in waiting for these.
 pub const AT_THE_END: [&str; 2] = [CRIPPLED, TOTAL];
 
-/// Of these, what the seed allows.
+/// Those of them that the seed enables.
 pub fn manners(faults: &Faults, nodes: usize) -> impl Iterator<Item = &'static str> {
     let manners = [
         (TORN, faults.torn && faults.power),
@@ -182,7 +182,7 @@ impl World {
         });
     }
 
-    /// Somebody copies a directory, in case.
+    /// Copies a directory, for a later rollback.
     fn keep_backup(&mut self) {
         if self.setup.faults.directory {
             let at = self.nemesis.place(self.nodes.len());
@@ -233,7 +233,7 @@ impl World {
         }
     }
 
-    /// Somebody who takes itself for the leader.
+    /// A node that considers itself the leader.
     pub fn leader(&self) -> Option<usize> {
         let leads = |at: &usize| {
             let life = self.nodes[*at].life.as_ref();
@@ -302,7 +302,7 @@ impl World {
 
     fn slow_disk(&mut self) {
         let at = self.nemesis.place(self.nodes.len());
-        // What was begun is not hurried when the disk is healed.
+        // Operations in flight do not speed up when the disk is healed.
         let most = SLOWEST.as_micros() / self.nodes[at].sync.as_micros().max(1);
         self.nodes[at].slowness = self.nemesis.pick(&[5, 50, 500]).min(most as u32).max(1);
         if self.nodes[at].life.is_some() {

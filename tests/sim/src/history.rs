@@ -1,4 +1,4 @@
-//! What clients did and what they were told, with its text; and what the checkers make of that.
+//! The clients' calls and their outcomes, and the linearizability check of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -8,8 +8,7 @@ use raftmap::check::{
 };
 use raftmap::lines;
 
-/// Under these names the table after many seeds has the calls and what was checked, and how many checks had
-/// no end.
+/// Labels in the tally for the number of calls, of checks, and of inconclusive checks.
 pub const CALLS: &str = "calls";
 pub const ORDERED: &str = "keys by order";
 pub const WITNESSED: &str = "answers by witness";
@@ -32,12 +31,12 @@ pub struct Call {
     pub key: String,
     pub what: What,
     pub invoked: Duration,
-    /// When its end was told; `None`: never.
+    /// When the call returned; `None`: never.
     pub returned: Option<Duration>,
     pub end: End,
 }
 
-/// What was asked. Tokens are unique.
+/// The operation of a call. Tokens are unique.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum What {
     Append { token: String },
@@ -47,10 +46,10 @@ pub enum What {
     Read,
 }
 
-/// What came of it.
+/// The outcome of a call.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum End {
-    /// Nobody knows.
+    /// It may or may not have taken effect.
     Unknown,
     /// Definitely nothing, ever.
     NotDone,
@@ -64,11 +63,10 @@ pub enum End {
     Read { index: u64, found: Option<(u64, String)> },
 }
 
-/// Whose reads are the last.
+/// The client id of the final reads.
 const THE_MAP: u32 = u32::MAX;
 
-/// The map itself is the last to answer: a read of each key, by `last`, what it held when it had applied so
-/// much.
+/// A final read of each key, with the value in `last`, the map at index `applied`.
 pub fn closing(calls: &[Call], last: &BTreeMap<String, (u64, String)>, applied: u64) -> Vec<Call> {
     let ends = calls.iter().map(|call| call.returned.unwrap_or(call.invoked));
     let now = ends.max().unwrap_or_default() + Duration::from_nanos(1);
@@ -84,7 +82,7 @@ pub fn closing(calls: &[Call], last: &BTreeMap<String, (u64, String)>, applied: 
     keys.into_iter().map(read).collect()
 }
 
-/// What the checkers make of it, [`closing`] reads and all.
+/// Checks linearizability, including the [`closing`] reads.
 pub fn judge(calls: &[Call]) -> Verdict {
     let mut history = History::default();
     for (number, call) in (1..).zip(calls) {
@@ -113,7 +111,7 @@ pub fn json_lines(calls: &[Call]) -> impl Iterator<Item = String> {
     (1..).zip(calls).map(line)
 }
 
-/// What a read found.
+/// The value that a read returned.
 fn seen(call: &Call) -> Option<&str> {
     match &call.end {
         End::Read { found, .. } => found.as_ref().map(|(_, text)| text.as_str()),

@@ -1,5 +1,5 @@
-//! Every client increments one key by reading and writing it, and takes a turn after a conflict, as `Clerk::transact` does. Plain
-//! additions go on beside that. Some holders stall, and commit late or never.
+//! Every client increments one key by reading and writing it, and takes a turn after a conflict, as `Clerk::transact` does.
+//! Plain additions run concurrently. Some holders stall, and commit late or never.
 //!
 //! - Safety: each answer is the model's, whatever becomes of the turns.
 //! - Liveness: while nothing fails, an increment ends within a few attempts.

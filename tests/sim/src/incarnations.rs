@@ -1,5 +1,4 @@
-//! Who counts: the majorities of configurations, looked up on the disks themselves. A disk that is gone had what it
-//! had, and what it acknowledged was true.
+//! Quorums of configurations, checked on the disks themselves. A lost disk still counts for the entries that it acknowledged.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,7 +10,7 @@ use raftmap::storage::types::Index;
 use crate::node::Node;
 use crate::shadow::{Log, Mark};
 
-/// Disks that are gone, with what they held.
+/// Lost disks, with their last durable logs.
 pub type Lost = Vec<(Incarnation, Log)>;
 
 /// Whether `incarnation`, as a configuration names it, is this one.
@@ -35,8 +34,8 @@ pub fn hold(
     configurations.iter().any(|configuration| configuration.agrees(holds))
 }
 
-/// Committed configurations, in order: a disk that one of them dropped is named by none that follows. One that was
-/// never filled has no history, and cannot be told from a new one.
+/// Committed configurations, in order. A disk that one of them dropped is in none that follows. A disk that never received an
+/// entry cannot be distinguished from a new one.
 #[derive(Debug, Default)]
 pub struct Configurations {
     newest: Option<(Index, Arc<Configuration>)>,

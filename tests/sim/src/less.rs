@@ -1,4 +1,4 @@
-//! What is left out of a seed's world: to see whether it fails without, and to run exactly that again.
+//! The parts that are removed from a seed's world, to test whether it still fails and to replay exactly that.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -9,7 +9,7 @@ use raftmap::node::io::inbox::Bounds;
 
 use crate::setup::{Setup, WAKEUP};
 
-/// See the module's description. Its text is what `raftmap-sim replay` takes behind the seed.
+/// Its `Display` form is the flags that `raftmap-sim replay` takes after the seed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Less {
     /// Kinds of faults, and of [`HARMS`].
@@ -23,7 +23,7 @@ pub struct Less {
     pub until: Option<u64>,
 }
 
-/// What harms all the time, and is not on the schedule.
+/// Faults that are always active, and not on the schedule.
 pub const HARMS: [&str; 18] = [
     "members", "loss", "doubled", "late", "broken", "uneven", "inbox", "bounds", "drift", "offsets",
     "wakeup", "torn", "recovery", "crippled", "total", "open", "pipeline", "leaving",

@@ -1,6 +1,6 @@
-//! Whole clusters in a world of their own: one thread, one seed, no clock but the world's. Real replicas,
-//! real logs and snapshots on model disks that crash, real clerks; the network, the time and what goes wrong
-//! are drawn from the seed.
+//! Deterministic simulation of whole clusters, on one thread and a simulated clock. Replicas, logs, snapshots and clients are
+//! the real ones, on model disks that crash. The seed determines the network, the timing and the faults. One such run is a
+//! *world*.
 
 #![allow(
     missing_docs,

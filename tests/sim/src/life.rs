@@ -14,7 +14,7 @@ use crate::meetings::BEGAN_ANEW;
 use crate::tables;
 use crate::world::{Event, World};
 
-/// What a dying node was doing.
+/// The disk work that a crash interrupts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Midst {
     Sync,
@@ -74,7 +74,7 @@ impl World {
         let cut = Cut::Some(self.disks.number());
         let node = &self.nodes[at];
         self.trace.note(self.now, at, "starts", node.lives, 0);
-        // What has been opened once stays, whatever happens before anything else is written.
+        // The recovered state must survive another crash, even before anything else is written.
         let latent = matches!(node.harm, Harm::Latent);
         let left = if latent { node.disk.kill() } else { node.disk.cut(cut) };
         let recovered = self.must(node.look(&left));
@@ -97,7 +97,7 @@ impl World {
         self.writer_turn(at);
     }
 
-    /// Whether this node leads without anybody's vote.
+    /// Whether this node is a quorum by itself.
     fn is_alone(&self, at: usize) -> bool {
         let Some(life) = &self.nodes[at].life else { return false };
         let configuration = life.replica.raft().configuration();
@@ -111,7 +111,7 @@ impl World {
         self.after(time, Event::Start(at));
     }
 
-    /// A map that came from a snapshot is the one that anybody had there.
+    /// A map loaded from a snapshot must equal every other node's at that index.
     fn restored(&mut self, at: usize) {
         let Some(life) = &self.nodes[at].life else { return };
         let (applied, digest) =
@@ -147,7 +147,7 @@ impl World {
         }
     }
 
-    /// Opens the directory and dies behind some call of that.
+    /// Opens the directory, and crashes after a random disk call of the recovery.
     fn crash_in_recovery(&mut self, at: usize) {
         self.trace.sometimes("a recovery was crashed");
         let node = &self.nodes[at];
@@ -161,7 +161,7 @@ impl World {
         self.after(time, Event::Start(at));
     }
 
-    /// The disk as it was behind some call since photos were taken, after a crash.
+    /// Crashes the disk as it was after a random call since `keep_photos`.
     fn leave_photo(&mut self, at: usize, disk: &ModelFs, crash: Crash) {
         let photos = disk.take_photos();
         let (call, photo) = &photos[self.disks.place(photos.len())];
@@ -274,14 +274,14 @@ impl World {
         if self.has_operator() {
             return self.operator_sees_stop(at, why);
         }
-        // A founder that its cluster has gone on without may be fenced before a leader tells it that it is out.
+        // An initial member that its cluster has dropped may be fenced before a leader reports its removal.
         let (node, is_fenced) = (&self.nodes[at], why.contains("This node is fenced"));
         let is_out =
             self.watch.configuration().is_some_and(|configuration| !configuration.names(node.incarnation()));
         if node.life.as_ref().is_some_and(|life| life.is_dismissed) || is_fenced && is_out {
             return self.retire(at);
         }
-        // Without a cluster id a node cannot tell who else has that second log.
+        // Without a cluster id, a node cannot know which other nodes have that second log.
         let is_in_doubt = why.contains(BEGAN_ANEW) && self.nodes.iter().any(|node| node.was_emptied);
         let is_excused = self.nodes[at].excuse.covers(why) || self.rot_excuses_stop(at, why);
         assert!(is_in_doubt || is_excused, "node {} stops by itself: {why}", at + 1);

@@ -134,7 +134,7 @@ fn setup(options: &mut Options<'_>) -> Result<Setup, String> {
     Ok(setup)
 }
 
-/// What follows the command: pairs of a name and a value, in any order.
+/// The arguments after the subcommand: pairs of a name and a value, in any order.
 struct Options<'a>(Vec<(&'a str, &'a str)>);
 
 impl<'a> Options<'a> {

@@ -1,5 +1,5 @@
-//! The rare things that a world can meet. What stands here and is never met in a long run makes the run red:
-//! then a branch is not tested, whatever its tests say.
+//! Coverage marks: the rare events that a world can reach. A long run fails if it never reaches one of them, because that
+//! branch is then untested.
 
 /// The 200 worlds of `random_worlds` meet them. Sorted.
 pub const USUAL: &[&str] = &[

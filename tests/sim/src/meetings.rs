@@ -1,7 +1,7 @@
-//! Connections between members, as the transport makes them. Whom a node dials, what it says and whom it admits is decided by
-//! the product's [`Admission`]; this file has only the pauses, the timeouts and the order of the frames.
+//! Connections between members, as the transport makes them. The product's [`Admission`] decides dials, handshakes and
+//! admission. This file has only the delays, the timeouts and the order of the frames.
 //!
-//! Where all nodes speak the first protocol nobody need meet: members are who they are, each at its place.
+//! If all nodes speak protocol 1, there are no handshakes: the node with id `n` has index `n - 1`.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use crate::net::End;
 use crate::setup::{address, place};
 use crate::world::{Event, Inner, World};
 
-/// How often a node looks at its connections.
+/// How often a node polls its connections.
 const LOOK_EVERY: Duration = Duration::from_millis(50);
-/// A connection on which nothing is heard for so long is dead.
+/// A connection that is silent for this long is closed.
 const IDLE: Duration = Duration::from_millis(1_500);
-/// A dial that nobody answers is given up after this.
+/// An unanswered dial fails after this time.
 const HANDSHAKE: Duration = Duration::from_millis(500);
 /// The pause before the larger id of two dials again, and between two dials of an address after `--join`.
 const SECOND: Duration = Duration::from_secs(1);
@@ -31,7 +31,7 @@ const SECOND: Duration = Duration::from_secs(1);
 /// In the refusal of an initial member that has bootstrapped a second time at level 1.
 pub const BEGAN_ANEW: &str = "bootstrapped another cluster";
 
-/// The connections of one life of a node.
+/// The peer connections of one process.
 #[derive(Debug, Default)]
 pub struct Meetings {
     links: BTreeMap<NodeId, Link>,
@@ -39,7 +39,7 @@ pub struct Meetings {
     next_dial: BTreeMap<Target, Duration>,
 }
 
-/// What a node dials.
+/// The target of a dial.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Target {
     Member(NodeId),
@@ -73,7 +73,7 @@ impl World {
         self.nodes[at].life.as_ref()?.meetings.links.get(&id)
     }
 
-    /// Whom this node reaches under an id; `None`: there is no connection.
+    /// The index of the node that this node reaches under an id; `None`: there is no connection.
     pub fn behind(&self, at: usize, id: NodeId) -> Option<usize> {
         if !self.setup.speaks.need_to_meet() {
             return Some(id.0 as usize - 1);
@@ -81,17 +81,17 @@ impl World {
         self.link(at, id).map(|link| link.other)
     }
 
-    /// Whether what comes from there is heard.
+    /// Whether this node accepts messages from `other`.
     pub fn has_met(&self, at: usize, other: usize) -> bool {
         !self.setup.speaks.need_to_meet() || self.behind(at, self.nodes[other].id()) == Some(other)
     }
 
-    /// Whether a later life of the other one has said hello since.
+    /// Whether this node is connected to a later process of `other`.
     pub fn has_met_since(&self, at: usize, other: usize, life: u64) -> bool {
         self.link(at, self.nodes[other].id()).is_some_and(|link| link.other == other && link.life > life)
     }
 
-    /// The place of the process that is connected to this node under an id, where both ends of the connection stand.
+    /// The index of the node that is connected to this node under an id, if both ends of the connection are open.
     pub fn connected_to(&self, at: usize, id: NodeId) -> Option<usize> {
         let link = self.link(at, id)?;
         self.link(link.other, self.nodes[at].id())
@@ -118,7 +118,7 @@ impl World {
             && !self.links.is_cut(End::Node(other), End::Node(one))
     }
 
-    /// Ends connections that have been silent for too long, dials whom that is due for, and will again.
+    /// Closes idle connections, starts the dials that are due, and schedules the next poll.
     pub fn call_others(&mut self, at: usize) {
         if self.nodes[at].has_begun_anew && self.now > self.nodes[at].life.as_ref().expect("it runs").born {
             self.trace.sometimes("a node that had bootstrapped again was given a new directory");
@@ -145,7 +145,7 @@ impl World {
         self.inside(at, LOOK_EVERY, Inner::Call);
     }
 
-    /// Tells a restored node that waits for answers of one from the machine at `other`.
+    /// Reports the address of `other` as answered to a restored node that waits for its addresses.
     fn report_answer(&mut self, at: usize, other: usize) {
         if self.admission(at).is_some_and(|admission| admission.awaits() != Awaits::Nothing) {
             self.push(at, Input::Link(PeerEvent::Answered(address(other).into())));
@@ -228,7 +228,7 @@ impl World {
         self.dial(from, dial);
     }
 
-    /// Both sides say who they are, and judge the other. Returns whether they are connected.
+    /// Both sides exchange and judge handshakes. Returns whether they are connected.
     fn shake_hands(&mut self, from: usize, to: usize, target: Target) -> bool {
         let (ours, theirs) = (self.nodes[from].id(), self.nodes[to].id());
         let is_extended = !self.nodes[from].says_short_hello && !self.nodes[to].says_short_hello;
@@ -261,7 +261,7 @@ impl World {
         true
     }
 
-    /// What the node at `of` says, in bytes, as the node at `at` takes it.
+    /// Encodes the handshake of the node at `of`, and decodes it as the receiving node.
     fn contact(&mut self, at: usize, of: usize, dialled: Option<Address>, is_extended: bool) -> Contact {
         let (speaker, id) = (self.admission(of).expect("it runs"), self.nodes[at].id());
         let bytes = if is_extended && dialled.is_none() {
@@ -300,7 +300,7 @@ impl World {
             .is_none_or(|standing| admission.displaces(&standing.contact, contact).is_ok())
     }
 
-    /// The node ends a connection, and the other side hears of it if it can.
+    /// Closes a connection. The other side notices if the link is open.
     pub fn hang_up_on(&mut self, at: usize, id: NodeId) {
         if let Some(other) = self.connected_to(at, id).filter(|other| self.is_open(at, *other)) {
             self.lose_link(other, self.nodes[at].id());
@@ -324,7 +324,7 @@ impl World {
         if links.remove(&id).is_none() {
             return;
         }
-        // A dial that is under way goes on.
+        // A dial in progress continues.
         if let Some(next) = next_dial.get_mut(&Target::Member(id)).filter(|next| **next != Duration::MAX) {
             *next = self.now + pause;
         }

@@ -1,8 +1,8 @@
-//! Members that come and go: machines are added, exchanged, moved, removed and lost, disks are emptied, the
-//! lead is handed over, a second machine is started under a living one's id. None of it asks the atlas: what
-//! a person may do to one machine must cost nothing, as long as the others hold what was acknowledged.
+//! Membership changes: machines are added, replaced, moved, removed and lost, disks are wiped, leadership is transferred, and a
+//! second machine starts with a live member's id. The fault atlas is not consulted: an administrator's action on one machine
+//! must lose nothing, as long as the others hold every acknowledged write.
 //!
-//! A machine has its place in the world for good, and an id that others may have had before it.
+//! A machine keeps its index in the world for good. Its node id may have belonged to other machines before.
 
 use std::time::Duration;
 
@@ -28,14 +28,14 @@ use crate::world::{Event, World};
 
 /// Machines that run at once, at most.
 const MACHINES_MAX: usize = 7;
-/// How often a person asks for what is not done yet.
+/// How often an administrator retries an unfinished request.
 const WISH_EVERY: Duration = Duration::from_millis(200);
-/// Clients from here on are whoever asks about members, and no connections.
+/// Client ids from here on belong to admin requests, and not to connections.
 const ASKERS: u64 = 1 << 40;
-/// A wish is about as long as that.
+/// The approximate size of an admin request.
 const WISH_BYTES: usize = 128;
 
-/// What somebody does about the members.
+/// The kinds of membership change that are injected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Change {
     Add,
@@ -49,33 +49,33 @@ enum Change {
     Revoke,
 }
 
-/// Who asks about members.
+/// The sender of a request about members.
 #[derive(Clone, Debug)]
 pub enum By {
-    /// The node in this place, in this life, whose question may follow so many more redirects.
+    /// A process of this node, whose request may follow a limited number of redirects.
     Node { at: usize, life: u64, question: Question, hops: u32 },
     /// A command of the operator.
     Operator(Command),
-    /// A person, whose wish has this number.
+    /// An administrator, with the number of the request.
     Person(u64),
 }
 
-/// What people and nodes ask about members.
+/// The membership requests of administrators and nodes.
 #[derive(Debug, Default)]
 pub struct Wishes {
-    /// What people want, until it is true or refused for good.
+    /// The administrators' requests, until they are granted or finally refused.
     wanted: std::collections::BTreeMap<u64, (AdminRequest, Option<usize>)>,
     /// Questions without an answer so far.
     asked: std::collections::BTreeMap<u64, By>,
     count: u64,
     /// Keys whose revocation was granted.
     revoked: Vec<[u8; 32]>,
-    /// What was done, for whoever reads why a world failed.
+    /// The actions taken, for the diagnostics of a failed world.
     pub story: Vec<String>,
 }
 
 impl Wishes {
-    /// Whether everybody has what they wanted.
+    /// Whether no administrator's request is pending.
     pub fn are_granted(&self) -> bool {
         self.wanted.is_empty()
     }
@@ -96,7 +96,7 @@ impl World {
             Change::Double,
             Change::Revoke,
         ];
-        // Any wish raises the level.
+        // Any admin request raises the cluster version.
         let Some(at) = self.any_voter().filter(|_| !self.has_mishap()) else { return self.revoke() };
         self.upsets += 4;
         if self.nemesis.below(2) == 0 && self.mishap(at) {
@@ -171,7 +171,7 @@ impl World {
         self.trace.sometimes("a key was to be revoked");
     }
 
-    /// Machines that are there, running or not.
+    /// The machines that are not retired, running or not.
     pub fn machines(&self) -> impl Iterator<Item = usize> {
         (0..self.nodes.len()).filter(|at| !self.nodes[*at].is_out)
     }
@@ -192,7 +192,7 @@ impl World {
         (!voters.is_empty()).then(|| self.nemesis.pick(&voters))
     }
 
-    /// Whether everybody is where the others look for it: of two that moved together neither would find the other.
+    /// Whether every member is at its configured address. Two members that moved together could not find each other.
     fn are_found(&self) -> bool {
         let Some(configuration) = self.watch.configuration() else { return false };
         self.machines().all(|at| {
@@ -206,8 +206,8 @@ impl World {
         at > 0
     }
 
-    /// Whether all that was committed, and every change that is under way or may begin, can do without this disk. Where
-    /// somebody is being removed, nobody outside knows who will be needed the next moment.
+    /// Whether every committed entry, and every change that is in progress or may begin, can do without this disk. During a
+    /// removal, an observer cannot know which members will be needed next.
     fn may_lose(&self, at: usize) -> bool {
         if self
             .admin_requests
@@ -251,7 +251,7 @@ impl World {
         self.install(NodeId(highest + 1), ModelFs::new(self.nodes.len() as u64), wanted_role);
     }
 
-    /// Whoever has allowed an id starts an empty machine under it, if the old one has stopped.
+    /// Starts an empty machine with an id that was allowed again, if the old machine has stopped.
     fn bring_back(&mut self, id: NodeId) {
         if self.machines().count() < MACHINES_MAX && self.machines().all(|at| self.nodes[at].id() != id) {
             self.install(id, ModelFs::new(self.nodes.len() as u64), WantedRole::Vote { replacing: None });
@@ -259,7 +259,7 @@ impl World {
         }
     }
 
-    /// Starts a machine that knows where the others are; its place.
+    /// Starts a machine that knows the others' addresses, and returns its index.
     pub fn install(&mut self, id: NodeId, disk: ModelFs, wanted_role: WantedRole) -> usize {
         let at = self.machine(id, disk, wanted_role);
         self.after(Duration::from_millis(10), Event::Start(at));
@@ -293,7 +293,7 @@ impl World {
         self.nodes[at].is_out = true;
     }
 
-    /// What was on the disk is gone. What it said was true.
+    /// The disk's contents are lost, but its earlier acknowledgements still count.
     pub fn empty(&mut self, at: usize) {
         let seed = self.disks.number();
         let node = &mut self.nodes[at];
@@ -305,7 +305,7 @@ impl World {
         node.mishaps = Mishaps::default();
         // The cluster version may rise before it is a member again.
         node.is_of_0_3 = false;
-        // As the manual says: the line of a node that began alone names another one, once there are others.
+        // As the manual requires: a node that began alone gets `--join` once there are other members.
         if node.config.peers.len() == 1 {
             node.config.peers.clear();
             self.nodes[at].join = self.machines().filter(|other| *other != at).map(address).collect();
@@ -314,7 +314,7 @@ impl World {
 
     /// The same disk in a machine at another address.
     fn relocate(&mut self, at: usize) {
-        // What is wrong with it stays behind, and so does the excuse.
+        // The disk's faults and their failure allowance stay with the old machine.
         self.heal_disk(at);
         let (id, disk) = (self.nodes[at].id(), self.nodes[at].disk.kill());
         let to = self.install(id, disk, self.nodes[at].wanted_role);
@@ -329,8 +329,7 @@ impl World {
         self.nodes[to].mishaps.is_suspect = self.nodes[at].mishaps.is_suspect;
     }
 
-    /// Whoever still speaks the first protocol is exchanged for one who speaks both: now members can change, and
-    /// disks that were emptied are filled.
+    /// Restarts every node with protocol 2, so that members can change and wiped disks are rebuilt.
     pub fn upgrade(&mut self) {
         self.setup.speaks = Speaks::Second;
         for at in 0..self.nodes.len() {
@@ -340,9 +339,9 @@ impl World {
         self.trace.sometimes("a cluster was upgraded");
     }
 
-    /// At the end nobody starts a second machine under an id any more, and those that did not come in go.
+    /// At the end, retires the machines with duplicate ids that were not admitted.
     pub fn end_changes(&mut self) {
-        // Of several who are to lead one does.
+        // Of several leadership transfers, only one can stand.
         self.admin_requests.wanted.retain(|_, (admin_request, _)| {
             !matches!(admin_request, AdminRequest::Lead(_) | AdminRequest::Quota(Some(_)))
         });
@@ -372,14 +371,14 @@ impl World {
         }
     }
 
-    /// The node was told that it is out, and stops.
+    /// Stops a node that is no longer a member, for good.
     pub fn retire(&mut self, at: usize) {
         self.crash(at, Crash::Kill);
         self.nodes[at].is_out = true;
     }
 }
 
-/// The configuration in which everybody who is to vote does: it may be appended any moment.
+/// The configuration in which every joining member votes. It may be appended at any moment.
 fn entered(configuration: &Configuration) -> Configuration {
     let mut entered = configuration.clone();
     let joining = entered.members.values_mut().filter(|member| matches!(member.role, Role::Joining { .. }));
@@ -398,10 +397,10 @@ impl World {
         self.after(Duration::ZERO, Event::AdminRequest(number));
     }
 
-    /// The person asks the leader, or anybody where none is known.
+    /// Sends the request to the leader, or to a random machine if no leader is known.
     pub fn admin_request(&mut self, number: u64) {
         let Some((admin_request, leader)) = self.admin_requests.wanted.get_mut(&number) else { return };
-        // Whoever was said to lead may be gone.
+        // The reported leader may be gone.
         let (admin_request, leader) = (admin_request.clone(), leader.take());
         let machines: Vec<usize> = self.machines().collect();
         let to = leader.unwrap_or_else(|| self.aftermath.pick(&machines));
@@ -420,7 +419,7 @@ impl World {
         }
     }
 
-    /// Whether the answer was for somebody who asks about members.
+    /// Returns whether the response was for a request about members.
     pub fn heard_about_members(&mut self, client: ClientId, response: &Response) -> bool {
         let Some(id) = client.0.checked_sub(ASKERS).filter(|id| *id < ASKERS) else { return false };
         let Some(by) = self.admin_requests.asked.remove(&id) else { return true };
@@ -459,7 +458,7 @@ impl World {
         }
     }
 
-    /// Nobody is on the way in or out, and whoever is there votes, or has its seat as a learner.
+    /// No member is joining or leaving, and every machine is a voter or a learner, as it requested.
     pub fn members_have_settled(&self) -> Result<(), String> {
         if !self.setup.speaks.may_change() {
             return Ok(());

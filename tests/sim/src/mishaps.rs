@@ -1,8 +1,8 @@
-//! Directories that are set back, damaged or cloned where members come and go. The atlas is not asked: what is lost
-//! may be a vote, or the second copy of an acknowledged entry.
+//! Directories that are rolled back, damaged or cloned in worlds with membership changes. The fault atlas is not consulted: the
+//! loss may be a vote, or the second copy of an acknowledged entry.
 //!
-//! The world keeps to what the guarantee presumes, and no more: one such disk at a time, among three voters or more,
-//! and whoever knows better is heard within the roll call. A start that would outlast that is ended, and made again.
+//! The world keeps exactly to the guarantee's assumptions: one such disk at a time, among three or more voters, and a node with
+//! newer state answers within the startup check. A start that would outlast the check is killed and repeated.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,25 +21,25 @@ use crate::process::TICK;
 use crate::setup::address;
 use crate::world::{Event, World};
 
-/// What has happened to one directory.
+/// The faults of one directory.
 #[derive(Debug, Default)]
 pub struct Mishaps {
     ailment: Option<Ailment>,
-    /// It was set back, damaged or cloned: of no other directory may anybody say that it has forgotten something.
+    /// It was rolled back, damaged or cloned. No other directory may be reported as stale.
     pub is_suspect: bool,
-    /// What earlier lives have said went with their connections.
+    /// Messages of earlier processes are dropped, as they would be with their connections.
     pub since_life: u64,
     /// An older copy, and the configuration in it.
     copy: Option<(ModelFs, Arc<Configuration>)>,
-    /// A life, and its ticks since it last knew a leader.
+    /// A process number, and its ticks since it last knew a leader.
     unled: (u64, u32),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Ailment {
-    /// It holds less than it did, and nothing in it says so.
+    /// It holds less than before, and nothing on it shows that.
     Forgetful { term: Term },
-    /// An older copy beside its original, of which this life of a leader knows more.
+    /// An older copy that runs beside its original. This process of a leader knows the original's later state.
     Clone { witness: usize, life: u64, term: Term },
     /// It does not open. The others have shown that they can do without it once they commit more than this.
     Damaged { committed: usize },
@@ -64,7 +64,7 @@ impl World {
         self.machines().any(|at| self.nodes[at].mishaps.ailment.is_some())
     }
 
-    /// Somebody copies directories, in case.
+    /// Copies directories, for a later rollback or clone.
     pub fn keep_copies(&mut self) {
         if !self.setup.faults.members || self.has_mishap() {
             return;
@@ -103,7 +103,7 @@ impl World {
         true
     }
 
-    /// The node stops, and comes back on what `change` makes of its disk.
+    /// Stops the node, and restarts it on the disk that `change` returns.
     fn exchange_disk(
         &mut self,
         at: usize,
@@ -181,7 +181,7 @@ impl World {
         }
     }
 
-    /// A clone that nobody can tell from its original is two failures at once.
+    /// A clone that no member can distinguish from its original counts as two failures at once.
     fn stop_unwitnessed_clone(&mut self) {
         let is_unwitnessed = |at: &usize| {
             let Some(Ailment::Clone { witness, life, term }) = self.nodes[*at].mishaps.ailment else {
@@ -196,7 +196,7 @@ impl World {
         found.into_iter().for_each(|clone| self.retire(clone));
     }
 
-    /// A node is told that its disk has forgotten something: it notes that, and starts again.
+    /// A node has learnt that its directory is stale. It records that, and restarts.
     pub fn was_found_out(&mut self, at: usize, why: &str) {
         let node = &self.nodes[at];
         assert!(

@@ -1,5 +1,5 @@
-//! A plain model of the map that replays the committed log, and remembers every state: what clients are told of
-//! transactions, lives and changes is held against it.
+//! A simple model of the map that replays the committed log and keeps every state. Responses about transactions, TTLs and
+//! changes are checked against it.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -18,11 +18,11 @@ use crate::shadow::{Mark, marks, proposals};
 #[expect(dead_code, reason = "this model is never restored from a snapshot")]
 mod naive;
 
-/// What an entry came to.
+/// The result of applying one entry.
 #[derive(Debug)]
 pub struct Applied {
     pub outcome: Option<Outcome>,
-    /// The keys that it changed, and what they hold behind it.
+    /// The keys that it changed, with their new values.
     pub changes: BTreeMap<Bytes, Option<Versioned>>,
 }
 
@@ -38,7 +38,7 @@ pub struct Model {
     due: Vec<Duration>,
     /// The entries that changed each key.
     changed: BTreeMap<Bytes, Vec<u64>>,
-    /// The keys that are there.
+    /// The keys that exist.
     present: Vec<Bytes>,
 }
 
@@ -77,7 +77,7 @@ impl Model {
         }
     }
 
-    /// Found by comparing, so that nothing is shared with how the map tells of them.
+    /// Computed by comparing states, so that no code is shared with the map's change tracking.
     fn changes(&mut self, index: u64) -> BTreeMap<Bytes, Option<Versioned>> {
         let pairs = &self.naive.pairs;
         let gone = self.present.extract_if(.., |key| !pairs.contains_key(&key[..]));

@@ -1,6 +1,5 @@
-//! The schedule of what goes wrong. Faults are numbered; each draws from a generator of its own, and their
-//! times from another, so that one can be left out and the others stay as they were. Kinds come like cards
-//! from a deck: none that the seed allows waits for ever.
+//! The fault schedule. Faults are numbered. Each draws from its own generator, and their times come from another, so skipping
+//! one leaves the others unchanged. Kinds are dealt from a shuffled deck, so every enabled kind comes up.
 
 use std::fmt::Debug;
 use std::time::Duration;
@@ -14,11 +13,11 @@ pub struct Struck {
     pub number: u64,
     pub at: Duration,
     pub kind: String,
-    /// It found somebody to strike.
+    /// It found a target.
     pub fired: bool,
 }
 
-/// What was scheduled so far.
+/// The faults that were scheduled so far.
 #[derive(Debug)]
 pub struct Schedule {
     seed: u64,
@@ -63,7 +62,7 @@ impl World {
         self.trace.note(self.now, 0, "fault", number, 0);
         let before = self.trace.met;
         strike(self, kind);
-        // Whoever is struck is marked.
+        // Every fault that takes effect hits a coverage mark.
         let fired = self.trace.met > before;
         self.plan.struck.push(Struck { number, at: self.now, kind: name, fired });
     }

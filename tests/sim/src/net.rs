@@ -1,4 +1,4 @@
-//! The network between nodes, and between clients and nodes: who reaches whom, and how long that takes.
+//! The network between nodes, and between clients and nodes: reachability and delays.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -23,18 +23,18 @@ pub struct Links {
     pub lost: u64,
     pub doubled: u64,
     pub late: u64,
-    /// Words of clients, or to them, that were lost with their connection.
+    /// Client requests and responses that were lost with their connection.
     pub broken: u64,
     /// Cut for good.
     severed: BTreeSet<End>,
     /// Links that are worse than the others.
     bad: BTreeMap<(End, End), Bad>,
-    /// What each link is like where they are uneven, and how that is drawn.
+    /// The profile of each link on an uneven network, and the generator that draws it.
     own: BTreeMap<(End, End), Own>,
     each: Dice,
     /// When the latest message arrives on each link: one that comes before it has overtaken it.
     latest: BTreeMap<(End, End), Duration>,
-    /// What befell messages since the last question.
+    /// The faults that hit messages since this was last taken.
     pub befell: Befell,
 }
 
@@ -49,7 +49,7 @@ pub struct Bad {
     pub doubled: u64,
 }
 
-/// How one direction of a link differs from the others at all times, in hundredths of what they have.
+/// The permanent deviation of one direction of a link, in percent of the network's values.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct Own {
     delay: u32,
@@ -59,7 +59,7 @@ struct Own {
 
 const LIKE_THE_OTHERS: Own = Own { delay: 100, loss: 100, doubled: 100 };
 
-/// What became of messages.
+/// The faults that have hit messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Befell {
     pub lost: bool,
@@ -73,7 +73,7 @@ pub struct Befell {
     pub cut_one_way: bool,
 }
 
-/// What a fault does to the network.
+/// The shape of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shape {
     /// One node alone.
@@ -84,7 +84,7 @@ pub enum Shape {
     Bridge,
     /// Everyone sees the next one and the one before alone.
     Ring,
-    /// One node that is heard and does not hear, or hears and is not heard.
+    /// One node that can only send, or only receive.
     OneWay,
 }
 
@@ -166,7 +166,7 @@ impl Links {
         Some(time)
     }
 
-    /// Whether what a client says, or is told, is lost with its connection.
+    /// Whether a client's request or response is lost with its connection.
     pub fn breaks(&mut self) -> bool {
         let breaks = self.setup.broken > 0 && self.dice.permille(self.setup.broken);
         self.broken += u64::from(breaks);
@@ -244,7 +244,7 @@ impl Links {
 
     /// Cuts links between nodes by `shape`; each client then sees some of the nodes.
     ///
-    /// The node that is alone, or between the parts, is often `leader`: nobody else has as much to do wrong.
+    /// The isolated or bridging node is often `leader`, because that exercises the most code.
     pub fn cut(&mut self, shape: Shape, nodes: usize, clients: usize, leader: usize, dice: &mut Dice) {
         let mut order = dice.shuffled(nodes);
         if dice.below(3) > 0 {

@@ -1,5 +1,5 @@
-//! A simulated node: a disk that outlives crashes, and the life that runs on it. Everything in here is what
-//! runs in production; only time, the disk under it and the network around it are made up.
+//! A simulated node: a disk that survives crashes, and the process that runs on it. The code is the product's; only time, the
+//! disk and the network are simulated.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
@@ -50,17 +50,17 @@ pub struct Node {
     pub config: NodeConfig,
     pub sizes: Sizes,
     pub disk: ModelFs,
-    /// By which id others know what is on it; `None` before its first life.
+    /// The id of its disk; `None` before its first start.
     pub disk_id: Option<DiskId>,
     pub shadow: Shadow,
     pub life: Option<Life>,
-    /// Lives so far; the running one's number.
+    /// The number of starts so far, which also identifies the running process.
     pub lives: u64,
-    /// What may wait for its replica.
+    /// The bounds of its replica's inbox.
     pub inbox: Bounds,
-    /// Draws the bound of its log anew for each life, none above that of `config`.
+    /// Draws a new log bound for each start, at most that of `config`.
     pub rebound: Option<Dice>,
-    /// Draws the bounds of its tables: for its first life, and anew for some of the later ones.
+    /// Draws the bounds of its tables for its first start, and again for some later ones.
     pub table_dice: Option<Dice>,
     /// Its `--scrub-period`.
     pub scrub_period: Option<Duration>,
@@ -76,8 +76,7 @@ pub struct Node {
     pub doomed: bool,
     pub excuse: Excuse,
     pub harm: Harm,
-    /// The latest term at each time that it held less than it had acknowledged: a leader of that term may say
-    /// so.
+    /// The latest term at each loss of acknowledged entries. A leader of that term may report a regression.
     pub losses: Vec<Term>,
     /// How far its log went before the latest of them, until it does so again.
     pub short_of: Option<Index>,
@@ -85,7 +84,7 @@ pub struct Node {
     pub refilled: Option<Duration>,
     /// A call on its disk fails until it is healed, and has failed so often.
     pub failing: Option<u64>,
-    /// Somebody works on its directory: it does not start meanwhile.
+    /// Its directory is being replaced, so it does not start.
     pub locked_out: bool,
     /// The newest protocol that it speaks.
     pub speaks: u32,
@@ -95,7 +94,7 @@ pub struct Node {
     pub fourth_from: u64,
     /// It never speaks the fourth protocol.
     pub is_of_0_3: bool,
-    /// What it wants to be where it is no member.
+    /// The role that it requests when it joins.
     pub wanted_role: WantedRole,
     /// Where it asks to be let in, if it never founds a cluster.
     pub join: Vec<SocketAddr>,
@@ -105,9 +104,9 @@ pub struct Node {
     pub startup_wait: Duration,
     /// Members that have confirmed a repair: its next run joins them.
     pub repaired_by: Vec<SocketAddr>,
-    /// It says the hello of version 0.2.0, without the extension.
+    /// It sends the hello of version 0.2.0, without the extension.
     pub says_short_hello: bool,
-    /// What the operator's world knows of its data directory.
+    /// The operator world's record of its data directory.
     pub volume: Volume,
     /// A copy of that directory from some time ago.
     pub snapshot: Option<(ModelFs, Volume)>,
@@ -115,12 +114,12 @@ pub struct Node {
     pub refuses_to_start: bool,
     /// The newest configuration that it had.
     pub configuration: Option<Arc<Configuration>>,
-    /// Whom it asked last to be let in.
+    /// The node to which it last sent a join request.
     pub leader: Option<usize>,
-    /// Its machine is gone for good, or it was told that it is no member any more.
+    /// Its machine is gone for good, or it has learnt of its removal.
     pub is_out: bool,
-    /// Its disk was full once. A follower whose disk takes no more files still takes older entries, where those
-    /// that are there have place.
+    /// Its disk was full once. A follower that cannot create files still accepts older entries while its existing segments have
+    /// room.
     pub was_full: bool,
     /// It was started under a living member's id.
     pub is_double: bool,
@@ -128,16 +127,16 @@ pub struct Node {
     pub was_emptied: bool,
     /// A peer has refused it for that, and advises a new directory.
     pub has_begun_anew: bool,
-    /// What has happened to its directory, where members come and go.
+    /// The faults of its directory, in worlds with membership changes.
     pub mishaps: Mishaps,
     /// Its log's bound grows with the map.
     pub log_follows_map: bool,
     pub no_lead: bool,
     /// Copies of its directory, as they were once.
     pub backups: Vec<ModelFs>,
-    /// It dies soon after each of so many starts to come.
+    /// It crashes soon after each of this many starts.
     pub relapses: u64,
-    /// What its clock shows beyond the time that went by: where it began, and leaps since.
+    /// The offset of its clock from elapsed time: the initial value, plus jumps.
     pub ahead: Duration,
     /// How it campaigns after a leap of its clock.
     pub leap: Option<Leap>,
@@ -168,7 +167,7 @@ pub struct Life {
     pub read_jobs: VecDeque<ReadJob>,
     pub table_jobs: TableJobs,
     pub arrivals: Arrivals<ModelFs>,
-    /// What happened while the process was stopped, for when it goes on.
+    /// The events that arrived while the process was paused.
     pub paused: Option<Vec<crate::world::Event>>,
     /// When the newest round began that each member has answered, and in which term.
     pub confirmed: BTreeMap<Incarnation, (Term, Duration)>,
@@ -178,7 +177,7 @@ pub struct Life {
     pub rounds: BTreeMap<(Term, u64), Duration>,
     /// With tables: `confirmed` and `configurations` at the end of each term that it led.
     pub terms_led: BTreeMap<Term, Confirmations>,
-    /// The latest batch after which the disk was looked at.
+    /// The latest batch after which the disk was checked.
     pub looked: u64,
     /// The latest term that it led.
     pub led: Term,
@@ -192,9 +191,9 @@ pub struct Life {
     pub files: Arc<StateFiles<ModelFs>>,
     /// Its `--peers` and its `--join`.
     pub line: (BTreeMap<u64, SocketAddr>, Vec<SocketAddr>),
-    /// A leader has told it that it is out.
+    /// A leader has reported its removal.
     pub is_dismissed: bool,
-    /// What the operator's world knows of it.
+    /// The operator world's expectations of this process.
     pub run: Run,
     /// The map that it lends to in-process readers.
     pub lent: Option<Lent>,
@@ -205,7 +204,7 @@ pub struct Life {
     pub applied: Index,
 }
 
-/// Configurations that a life may have counted by for what it says next: one change is under way at a time.
+/// The recent configurations by which a process may have counted a quorum. One change is in progress at a time.
 const CONFIGURATIONS_KEPT: usize = 4;
 
 impl Life {
@@ -230,7 +229,7 @@ impl Life {
     }
 }
 
-/// What a replica wants done beyond writing.
+/// An effect of the replica other than a log write.
 pub enum Effect {
     Send(Outbound),
     Reply(ClientId, Response),
@@ -247,7 +246,7 @@ pub enum Effect {
     LendNewest(Option<Index>),
 }
 
-/// What a replica wants done, of each kind in its order.
+/// Collects the replica's effects, each kind in order.
 #[derive(Default)]
 pub struct Tray {
     pub batches: Vec<(BatchNumber, Batch)>,
@@ -431,19 +430,19 @@ impl Node {
         &self.config.dir
     }
 
-    /// How long true time goes on while this node's clock moves by `time`.
+    /// The true time that passes while this node's clock advances by `time`.
     pub fn truly(&self, time: Duration) -> Duration {
         time * 1_000 / self.clock as u32
     }
 
-    /// What the life's monotonic clock shows.
+    /// The reading of the process's monotonic clock.
     pub fn clock(&self, now: Duration) -> Duration {
         let Some(life) = &self.life else { return self.ahead };
         let seen = life.still_since.unwrap_or(now) - life.born - life.missed;
         self.ahead + seen * self.clock as u32 / 1_000
     }
 
-    /// What another look at this disk finds; the disk itself is not touched. Want of space is no damage.
+    /// Recovers a copy of the disk, without its quota. The disk itself is unchanged.
     pub fn look(&self, disk: &ModelFs) -> Result<Recovered, String> {
         let disk = disk.kill();
         disk.set_quota(None);
@@ -452,7 +451,7 @@ impl Node {
         opened.map(|(_, recovered)| recovered).map_err(|error| error.to_string())
     }
 
-    /// Damage has taken what is missing in `found`, entries or a promise, and nothing on the disk says so.
+    /// Damage has removed entries or a vote from `found`, and recovery has not detected that.
     ///
     /// # Panics
     /// When something there bears witness to it.
@@ -489,7 +488,7 @@ impl Node {
         if self.log_follows_map { options.let_log_follow_map() } else { options }
     }
 
-    /// What a starting process does first.
+    /// Opens the directory on `disk`, as a starting process does.
     pub fn open_on(&self, disk: &ModelFs) -> Result<Opened<ModelFs>, StartError> {
         open::open_sized(disk, &self.options(self.config.clone()), CLUSTER, &self.sizes)
     }
@@ -563,14 +562,14 @@ fn raftmap_error(error: &dyn std::error::Error) -> String {
     words
 }
 
-/// Who is connected, numbered as a node numbers its clients.
+/// The open client connections, by the number that a node gives its clients.
 #[derive(Debug, Default)]
 pub struct Connections {
     next: u64,
     pub open: BTreeMap<u64, Connection>,
 }
 
-/// A client's connection to one life of a node.
+/// A client's connection to one process of a node.
 #[derive(Clone, Copy, Debug)]
 pub struct Connection {
     pub client: usize,

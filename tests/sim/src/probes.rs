@@ -1,5 +1,5 @@
-//! A node's probes of addresses. A result wakes nobody, and waits in the inbox for the node's next turn: so a probe draws no number
-//! and changes no world in which all addresses are right.
+//! A node's probes of addresses. A result waits in the inbox without waking the replica. So a probe draws no random number, and
+//! changes no world in which all addresses are right.
 
 use std::time::Duration;
 
@@ -38,7 +38,7 @@ impl World {
         }
     }
 
-    /// The network of the node at `at` dials a joiner before it passes the request on. A joiner that is heard is reached too.
+    /// The node's network dials a joiner before it passes the join request on. A joiner whose request arrived is reachable.
     pub fn probe_joiner(&mut self, at: usize, joiner: usize, address: Address) {
         let there = address.socket().map(place).filter(|there| *there == joiner || self.reaches(at, *there));
         self.report_probe(at, address, there);

@@ -1,4 +1,4 @@
-//! What happens in a node's replica's thread, and what it says to others and hears from them.
+//! A node's replica thread, and the messages that it sends and receives.
 
 use std::time::Duration;
 
@@ -82,7 +82,7 @@ impl World {
         self.filled(at);
     }
 
-    /// The thread takes what is in the inbox, and what comes meanwhile, a little later.
+    /// The thread drains the inbox after a short delay, including inputs that arrive meanwhile.
     fn filled(&mut self, at: usize) {
         let delay = Duration::from_micros(self.schedule.below(self.setup.wakeup.as_micros() as u64));
         self.rouse(at, delay);
@@ -159,7 +159,7 @@ impl World {
         }
     }
 
-    /// The replica takes one last input, and nothing that it says is heard.
+    /// The replica handles one last input, whose effects are discarded.
     pub fn step_now(&mut self, at: usize, input: Input) {
         let clock = self.nodes[at].clock(self.now);
         let Some(life) = &mut self.nodes[at].life else { return };
@@ -178,7 +178,7 @@ impl World {
         let committed = self.must(committed);
         if let Some(model) = &mut self.model {
             model.catch_up(self.watch.committed());
-            // An entry is due once it is committed. But one that a node alone has yet to apply from its tables, nobody has seen.
+            // An entry must be visible once it is committed, unless a single node has yet to apply it from its tables.
             let due = match self.nodes[at].life.as_ref().filter(|_| self.setup.tables.is_some()) {
                 Some(Life { replica, .. }) if replica.raft().configuration().named().count() == 1 => {
                     replica.map().applied_index().0
@@ -229,7 +229,7 @@ impl World {
         let Some(Regression { peer, acknowledged, shown }) = regression else { return };
         let Some(place) = self.behind(at, peer) else { return };
         let node = &self.nodes[place];
-        // What it said when it still was may be on its way.
+        // A message from before it caught up may still be in flight.
         let behind = node.shadow.durable.last() < acknowledged
             || node.refilled.is_some_and(|then| self.now < then + LATEST);
         // It may have given up since, in the same turn.
@@ -238,8 +238,7 @@ impl World {
         let Some(life) = &mut self.nodes[at].life else { return };
         let named = life.named_of.entry((term, peer)).or_default();
         *named += 1;
-        // What it acknowledged before its loss may come late and be taken back again, as long as it holds
-        // less.
+        // While it holds less, an acknowledgement from before its loss may arrive late and be retracted again.
         assert!(
             losses > 0 && (*named <= losses || behind),
             "{peer} lost something {losses} times, and is said to show {shown} after {acknowledged}, {named} times"
@@ -247,7 +246,7 @@ impl World {
         self.trace.sometimes("a leader named a member that lost what it had acknowledged");
     }
 
-    /// Batches first: what is committed and told to others is checked against them.
+    /// Batches first, because commits and messages are checked against them.
     fn effects(&mut self, at: usize, tray: &mut Tray) {
         for (number, batch) in tray.batches.drain(..) {
             self.submit(at, number, batch);
@@ -419,8 +418,7 @@ impl World {
         if let (Body::HeartbeatReply { round, .. }, Some(life)) = (&message.body, &mut self.nodes[to].life)
             && let Some(began) = life.rounds.get(&(message.term, *round))
         {
-            // Whoever answers has followed since the round began, not since the answer came; one that comes
-            // late takes nothing back.
+            // A reply confirms leadership as of the round's start, not of its arrival. A late reply retracts nothing.
             let newest = life.confirmed.entry(sender).or_default();
             *newest = (*newest).max((message.term, *began));
         }
@@ -501,8 +499,7 @@ impl World {
         }
     }
 
-    /// Whoever answers a write has a majority for it, and whoever answers a read has been confirmed since it was
-    /// asked.
+    /// An acknowledged write is on a majority, and a read's leader was confirmed after the request arrived.
     fn answered(&mut self, at: usize, client: ClientId, response: &Response) -> Result<(), String> {
         let node = &self.nodes[at];
         let Some(life) = &node.life else { return Ok(()) };

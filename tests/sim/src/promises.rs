@@ -1,5 +1,5 @@
-//! Whoever asks a node is answered, be it with a refusal, unless the connection or the node's life ends
-//! first: a clerk that asks elsewhere after a while would hide a node that forgets whom it owes an answer.
+//! Every request gets a response or a refusal, unless its connection or the node's process ends first. Otherwise a client's
+//! retry elsewhere would hide a node that drops requests.
 
 use std::collections::BTreeSet;
 
@@ -18,7 +18,7 @@ impl Promises {
         self.0.remove(&(connection, id));
     }
 
-    /// Whether `node` owes nobody an answer who still waits for one.
+    /// Checks that `node` has answered every request whose connection is still open.
     pub fn kept(&self, connections: &Connections, node: &Node) -> Result<(), String> {
         let waits = |(connection, _): &&(u64, u64)| {
             let found = connections.open.get(connection);

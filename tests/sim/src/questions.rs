@@ -56,7 +56,7 @@ impl World {
         let body = match &question.joiner {
             Some(joiner) => Ask::AdminRequest(AdminRequest::Join(joiner.clone())),
             None if serves(to) => Ask::Members,
-            // The read with which a clerk looks for the leader.
+            // The read with which a client finds the leader.
             None => Ask::Read(raftmap::wire::client::Query::Len),
         };
         if let Some(joiner) = question.joiner.as_ref().filter(|_| to != at) {

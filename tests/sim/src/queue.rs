@@ -1,4 +1,4 @@
-//! What happens next: events by their time, those of one time in the order in which they were put there.
+//! The event queue: ordered by time, and then by insertion.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -7,8 +7,7 @@ use std::time::Duration;
 /// See the module's description.
 #[derive(Debug)]
 pub struct Queue<E> {
-    /// The next one first: its time in nanoseconds and its number in one word, and its place in `events`.
-    /// What is moved about is small.
+    /// A min-heap of small items: the time in nanoseconds and the insertion number in one integer, and the index in `events`.
     heap: BinaryHeap<Reverse<(u128, usize)>>,
     events: Vec<Option<E>>,
     /// Places in `events` that nothing has.

@@ -1,5 +1,5 @@
-//! Linearizable reads, seen from the server: who answers one still leads, has heard from a majority since it
-//! was asked, and shows everything that anybody was told of before.
+//! Linearizable reads, checked at the server. The responder is still the leader, was confirmed by a majority after the request
+//! arrived, and reflects every write that was acknowledged before.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -19,7 +19,7 @@ struct Asked {
     acknowledged: Index,
 }
 
-/// What the answer is judged by.
+/// The evidence by which a read response is checked.
 #[derive(Clone, Copy, Debug)]
 pub struct Answering<'a> {
     pub incarnation: Incarnation,
@@ -53,8 +53,7 @@ impl Reads {
         }
     }
 
-    /// A node that is alone has forgotten the terms behind this one, and nobody else led in them: as with its
-    /// entries.
+    /// A sole voter has lost the terms after this one, as it has their entries. No other node led in them.
     pub fn forget_above(&mut self, term: Term) {
         if self.leads.0 > term {
             self.leads = (term, Duration::ZERO);

@@ -1,5 +1,5 @@
-//! What people build with the map, beside a client's plain calls and through the same clerk. Each answer is held
-//! against the model at the answer's own index.
+//! Watches, mirrors, transactions and locks, run through the same client as its plain calls. Each response is checked against
+//! the model at the response's index.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,7 +23,7 @@ const TTL: Duration = Duration::from_millis(600);
 const WITHIN: Duration = Duration::from_millis(300);
 const WAIT_MS: u32 = 250;
 
-/// What a client does, one call at a time.
+/// One activity of a client, with one call in flight at a time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recipe {
     Follow,
@@ -59,11 +59,11 @@ struct Open {
     recipe: Recipe,
     asked: Asked,
     sent: Duration,
-    /// The newest state that the clerk had been told of by then.
+    /// The highest index that the client had seen by then.
     seen: u64,
 }
 
-/// A client's place in the line of the lock.
+/// A client's entry in the lock's queue.
 #[derive(Debug)]
 struct Standing {
     place: Place,
@@ -71,15 +71,15 @@ struct Standing {
     holds: bool,
 }
 
-/// What one client has built.
+/// The state of one client's recipes.
 #[derive(Debug)]
 pub struct Recipes {
     open: BTreeMap<CallId, Open>,
     mirror: MirrorState,
-    /// What the updates of `mirror` add up to.
+    /// The map that results from replaying the updates of `mirror`.
     told: Option<BTreeMap<Bytes, Versioned>>,
     cursor: Cursor,
-    /// To be committed next, by what was read.
+    /// The next transaction to commit, based on the last read.
     transfer: Option<Transaction>,
     standing: Option<Standing>,
     reader: SnapshotReader,
@@ -206,12 +206,12 @@ fn cache(transaction: Transaction, dice: &mut Dice) -> Transaction {
     }
 }
 
-/// So many neighbours that scans learn to jump over them in a table, once the cache is cleared.
+/// Enough adjacent keys that scans skip them in a table once the cache keys are cleared.
 fn fill_cache() -> Transaction {
     (0..20).fold(Transaction::new(), |all, number| all.put(format!("r/cache/many/{number}"), "0"))
 }
 
-/// The events are the log's between two indexes, but for a gap that is told.
+/// The events equal the log's changes between two indexes, except for a reported gap.
 fn check_events(model: &Model, before: &Cursor, until: u64, events: Vec<raftmap::Event>) {
     let (mut after, mut told) = (before.after, Vec::new());
     for event in events {
@@ -248,7 +248,8 @@ impl World {
         self.after(pause, Event::Recipe(at, self.clients[at].lives, recipe));
     }
 
-    /// The next call of a recipe. At the end followers go on until they have all that was there when the faults ended.
+    /// Issues the next call of a recipe. At the end, watches and mirrors continue until they have reached the index at which
+    /// the faults ended.
     pub fn cook(&mut self, at: usize, life: u64, recipe: Recipe) {
         if let Recipe::HotKey(task) = recipe {
             if self.clients[at].lives == life && self.model.is_some() {
@@ -364,8 +365,8 @@ impl World {
         }
     }
 
-    /// In the world's time, for a holder whose clock is 5 % slower than the fastest node's. Where clocks leap nobody
-    /// can be sure of anything but a token.
+    /// In the world's time, for a holder whose clock is 5 % slower than the fastest node's. If clocks jump, only the fencing
+    /// token is reliable.
     fn sure_until(&self, sent: Duration) -> Duration {
         let fastest = self.setup.clocks.iter().max().copied().unwrap_or(1_000) as u32;
         let own = if self.setup.faults.leap { Duration::ZERO } else { sure_until(Duration::ZERO, TTL) };
@@ -377,7 +378,7 @@ impl World {
         if self.setup.seed.is_multiple_of(5) { 2 } else { 1 }
     }
 
-    /// No key goes while its holder is sure of it, and whoever holds is among the first in line: so never too many.
+    /// No key expires while its holder relies on it, and every holder is within the first `permits` of the queue.
     fn check_holders(&mut self) {
         let Some(model) = &self.model else { return };
         let standings = self.clients.iter().filter_map(|client| client.recipes.standing.as_ref());
@@ -406,7 +407,7 @@ impl World {
         own.mirror.view().index().min(own.cursor.after) < model.index_at(calm)
     }
 
-    /// At the end no follower is left behind, and no key outlives its time.
+    /// At the end no watch or mirror lags, and no key outlives its TTL.
     pub fn followers_have_all(&self) -> Result<(), String> {
         match (0..self.clients.len()).find(|at| self.lags(*at)) {
             Some(at) => Err(format!("client {at} follows, and lags")),

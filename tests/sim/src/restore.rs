@@ -1,5 +1,5 @@
-//! The last act of some worlds: all machines are lost, and the cluster begins anew from a backup, or from directories
-//! of which all but one are damaged. Clients go on in their sessions, and their one history must hold across it.
+//! The last phase of some worlds: all machines are lost, and the cluster is restored from a backup, or from directories of
+//! which all but one are damaged. Clients continue in their sessions, and their history must stay linearizable.
 
 use std::path::{Path, PathBuf};
 

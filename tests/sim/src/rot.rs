@@ -1,4 +1,4 @@
-//! Bits that turn over in tables, on one member or on several, whatever else is going on.
+//! Bit flips in tables, on one member or on several, alongside the other faults.
 //!
 //! The damage stays for as long as the members can repair it: while a voter with intact tables can catch up from the logs of the
 //! others. Beyond that no cluster can help itself, and the bits turn back, as after a failure of the path to the disk.

@@ -1,5 +1,4 @@
-//! Many seeds, one after another on two threads, and what they came to together; and how to see a failure
-//! again.
+//! Runs many seeds on two threads, tallies the results, and prints how to replay a failure.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -14,8 +13,8 @@ fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().map(|value| value.parse().unwrap_or_else(|_| panic!("{name} is a number")))
 }
 
-/// The random world of a test's seed. One seed of four draws protocols too: in most of those worlds members
-/// come and go, and no disk is harmed.
+/// The random world of a test's seed. One seed in four also draws protocols. Most of those worlds have membership changes and
+/// no disk damage.
 pub fn drawn(seed: u64) -> Setup {
     if seed % 4 == 3 { Setup::draw(seed) } else { Setup::fixed(seed).with_drawn_files() }
 }

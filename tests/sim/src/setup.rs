@@ -1,5 +1,5 @@
-//! What a seed draws before its world begins: size, times, limits, and which faults there are at all. Small
-//! limits and few faults at a time make rare paths common.
+//! The parameters that a seed draws before its world begins: size, timing, limits, and the enabled faults. Small limits and few
+//! faults at a time make rare paths common.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -21,13 +21,13 @@ const fn millis(millis: u64) -> Duration {
     Duration::from_millis(millis)
 }
 
-/// Everything that is fixed for the life of a world.
+/// The fixed parameters of a world.
 #[derive(Clone, Debug)]
 pub struct Setup {
     pub seed: u64,
     pub nodes: usize,
     pub speaks: Speaks,
-    /// From which of its lives on a node of the second protocol speaks the third; 0 is the first.
+    /// The start from which a node of protocol 2 speaks protocol 3; 0 is the first.
     pub third_from: u64,
     /// The same for a node of the third protocol, and the fourth. If never, only the first node is of 0.3.0, and holds the cluster
     /// version down for the others.
@@ -48,7 +48,7 @@ pub struct Setup {
     pub restores: bool,
     /// The operator who makes mistakes, if there is one.
     pub operator: Option<Operator>,
-    /// Bits of the places whose nodes say the hello of version 0.2.0, without its extension.
+    /// A bit for each node that sends the hello of version 0.2.0, without its extension.
     pub short_hellos: u64,
     /// Bits of the places whose nodes do not keep leadership.
     pub no_lead: u64,
@@ -61,33 +61,33 @@ pub struct Setup {
     pub tables: Option<JobFaults>,
     pub limits: Limits,
     pub sizes: Sizes,
-    /// What may wait for a replica.
+    /// The bounds of a replica's inbox.
     pub inbox: Bounds,
     pub load: Load,
     pub faults: Faults,
     pub net: Net,
     /// Each node's clock runs this many thousandths as fast as true time.
     pub clocks: Vec<u64>,
-    /// What each node's clock shows at the beginning; 0 where there is none.
+    /// The initial reading of each node's clock; 0 if it is missing.
     pub offsets: Vec<Duration>,
     /// Each node's usual time of a sync.
     pub syncs: Vec<Duration>,
-    /// Reading takes so many times as long as a sync.
+    /// A read takes this many times as long as a sync.
     pub reads: u32,
     /// So does making a segment, for which a disk may be given little time: a log fills its last one
     /// meanwhile.
     pub chores: u32,
-    /// What a replica's thread waits for its processor, at most; what comes meanwhile it takes together.
+    /// The longest scheduling delay of a replica's thread. Inputs that arrive meanwhile are handled together.
     pub wakeup: Duration,
-    /// How long faults go on.
+    /// How long faults are injected.
     pub safety: Duration,
-    /// What is broken on purpose, to see the checks notice.
+    /// A deliberate bug, to test that the checks detect it.
     pub sabotage: Option<Sabotage>,
     /// Whether anything is checked: without, one sees what checks cost.
     pub watched: bool,
-    /// Whether disks are looked at often, however much they hold: that reads all of them.
+    /// Whether disks are checked often regardless of their size. Each check reads a whole disk.
     pub looks_often: bool,
-    /// What is left out of all this.
+    /// The parts of this setup that are removed.
     pub less: Less,
 }
 
@@ -112,7 +112,7 @@ impl Speaks {
         }
     }
 
-    /// The newest protocol of the node in this place.
+    /// The newest protocol of the node with this index.
     pub fn of(self, at: usize) -> u32 {
         match self {
             Self::First => 1,
@@ -126,7 +126,7 @@ impl Speaks {
         self == Self::Second
     }
 
-    /// Whether nodes say hello before anything else is heard.
+    /// Whether nodes exchange handshakes before any message.
     pub fn need_to_meet(self) -> bool {
         self != Self::First
     }
@@ -135,14 +135,13 @@ impl Speaks {
 /// The usual [`Setup::wakeup`].
 pub const WAKEUP: Duration = Duration::from_micros(200);
 
-/// What clients do.
+/// The clients' workload.
 #[derive(Clone, Debug)]
 pub struct Load {
     pub clients: usize,
     /// Calls of one client at a time.
     pub pipeline: usize,
-    /// Clients call when it is time, whatever became of their calls before; otherwise each call waits for the
-    /// end of one.
+    /// Clients call on a timer, regardless of earlier calls. Otherwise each call waits for the end of another.
     pub open: bool,
     /// Writes of one client with a number and no answer.
     pub window: u64,
@@ -159,7 +158,7 @@ pub struct Load {
     pub deadline: Duration,
     /// Thousandths of calls with unknown outcome that are given up instead of asked again.
     pub forget: u64,
-    /// Clerks ask who the members are, and forget servers that have left.
+    /// Clients refresh the member list, and forget servers that have left.
     pub keeps_up: bool,
 }
 
@@ -182,11 +181,11 @@ pub struct Faults {
     pub crash_loop: bool,
     /// Clocks leap.
     pub leap: bool,
-    /// Disks rot, lie and put sectors elsewhere, as far as the atlas permits.
+    /// Disks flip bits, skip syncs and misdirect writes, as far as the fault atlas permits.
     pub harm: bool,
     /// Directories are rolled back, emptied, copied.
     pub directory: bool,
-    /// Clients die, and leave their sessions behind.
+    /// Clients crash, and abandon their sessions.
     pub clients: bool,
     /// At the end a minority stays as broken as it can be.
     pub crippled: bool,
@@ -214,7 +213,7 @@ pub struct Net {
     pub doubled: u64,
     /// Thousandths that are late by up to two seconds.
     pub late: u64,
-    /// Thousandths of what clients ask and are told that is lost with its connection.
+    /// Thousandths of client requests and responses that are lost with their connection.
     pub broken: u64,
     /// Each direction of each link has a delay, a loss and a doubling of its own, around these.
     pub uneven: bool,
@@ -223,16 +222,16 @@ pub struct Net {
 /// A way to break the world, for tests that want to see it go red.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sabotage {
-    /// The log writer says that batches are durable when it is given them.
+    /// The log writer reports batches as durable when they are submitted.
     EarlyDurable,
     /// The same, where it leads and no vote is in the batch: only what is committed without a durable quorum
     /// shows it.
     EarlyLeader,
-    /// Disks say that they have synced and have not: seen by looking at them.
+    /// Disks report syncs that they skipped. The disk check detects that.
     LyingDisks,
     /// Clients take stale answers for reads.
     StaleReads,
-    /// Disks are harmed and set back whether the cluster can bear it or not.
+    /// Disks are damaged and rolled back beyond the bounds of the fault atlas.
     NoAtlas,
 }
 
@@ -270,12 +269,12 @@ impl Setup {
         let mut hellos = Dice::new(seed, "hellos");
         setup.short_hellos = if hellos.below(4) == 0 { hellos.number() } else { 0 };
         if setup.speaks.need_to_meet() {
-            // At the end all are upgraded, which needs everybody.
+            // At the end all nodes are upgraded, so none may stay broken.
             (setup.faults.crippled, setup.faults.total) = (false, false);
         }
         if setup.speaks.may_change() {
             let faults = &mut setup.faults;
-            // The atlas counts by the number of nodes: here `mishaps` harms disks, and asks nobody.
+            // The fault atlas assumes a fixed number of nodes, so here `directory_faults` damages disks instead.
             (faults.harm, faults.directory, faults.members) = (false, false, true);
             (setup.recipes, setup.restores) = (dice.below(2) == 0, dice.below(4) == 0);
             setup.sizes.history_bytes = dice.pick(&[1_000, 20_000, 1 << 20]);
@@ -317,7 +316,7 @@ impl Setup {
         self
     }
 
-    /// The same with the first protocol, in which members are who they are.
+    /// A world on protocol 1, whose members never change.
     pub fn fixed(seed: u64) -> Self {
         let mut dice = Dice::new(seed, "setup");
         let nodes = dice.pick(&[1, 2, 3, 3, 3, 3, 3, 3, 4, 5, 5, 6, 7]);
@@ -329,7 +328,7 @@ impl Setup {
             election_min: millis(election_min),
             election_max: millis(election_max),
         };
-        // A record that every log has, and more behind it: seldom where snapshots come often.
+        // Total damage needs a record that every log has, with later records. That is rare if snapshots are frequent.
         let total = Dice::new(seed, "total damage").below(32) == 0;
         let max_raft_state = match dice.below(8) {
             _ if total => None,
@@ -357,25 +356,25 @@ impl Setup {
             load.pipeline = 1;
         }
         if load.filler > 1_000 {
-            // An emptied disk must be full again before the end's patience is.
+            // A wiped disk must catch up within the recovery timeout.
             sizes.log.batch_bytes = sizes.log.batch_bytes.max(65_536);
         }
         let (mut faults, mut net) = (Faults::draw(&mut dice), Net::draw(&mut dice));
         let mut deaths = Dice::new(seed, "clients die");
         faults.clients = deaths.below(4) == 0;
         if faults.clients {
-            // As many as are needed, and few more: who comes anew waits until a dead one's session expires.
+            // Barely enough sessions, so that a restarted client waits until its old session expires.
             limits.sessions = load.clients as u32 + deaths.below(3) as u32;
             limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
         }
         if limits.sessions <= 16 {
-            // Late answers leave sessions behind, and a full table must have room again before the end's
-            // patience is over.
+            // Late responses leave abandoned sessions, and a full session table must have room again within the recovery
+            // timeout.
             limits.session_ttl_ms = limits.session_ttl_ms.min(10_000);
         }
         // A log that is seldom compacted hardly asks for space.
         faults.full_disk &= max_raft_state.is_some_and(|bound| bound <= 16_000);
-        // What every disk is to lose at the end, none may have lost before.
+        // No disk may have lost the record before total damage removes it from all.
         (faults.total, faults.harm, faults.directory) =
             (total, faults.harm && !total, faults.directory && !total);
         net.doubled = if nodes == 1 { 0 } else { net.doubled };
@@ -383,7 +382,7 @@ impl Setup {
         (net.uneven, net.broken) = (links.below(4) == 0, links.pick(&[0, 0, 0, 0, 0, 0, 5, 50]));
         let wakeup = Dice::new(seed, "threads").pick(&[WAKEUP, WAKEUP, WAKEUP, millis(5)]);
         let offsets = (0..nodes).map(|_| dice.time(millis(1), millis(86_400_000))).collect();
-        // At a leap of a clock one campaign is allowed, and who takes over campaigns as well.
+        // A clock jump allows one campaign, and a leadership transfer would add another.
         faults.leave = nodes > 1 && !faults.leap && Dice::new(seed, "leaving").below(4) == 0;
         // Long enough for each kind to have its turn.
         let kinds = names(&faults, nodes).len() as u32;
@@ -435,7 +434,7 @@ impl Setup {
         let most = (self.timing.election_min / 2).clamp(millis(16), millis(400));
         self.syncs.fill_with(|| dice.time(millis(15), most));
         (self.reads, self.chores) = (10, 10);
-        // A read of the log brings one append: here, as in production, a good part of what may wait.
+        // One read of the log fills one append, which here, as in production, is a good part of the uncommitted limit.
         self.sizes.append_bytes = self.sizes.append_bytes.max(self.sizes.uncommitted_bytes as usize / 4);
         self
     }
@@ -465,12 +464,12 @@ impl Setup {
         self.packs.is_some() || self.seed > 1_600
     }
 
-    /// What draws the bounds for the tables of the node in this place.
+    /// The generator of the table bounds for the node with this index.
     pub fn table_dice(&self, at: usize) -> Option<Dice> {
         self.tables.map(|_| Dice::new(self.seed, &format!("tables {at}")))
     }
 
-    /// The configuration of the node in this place.
+    /// The configuration of the node with this index.
     pub fn node(&self, at: usize) -> NodeConfig {
         let peers: BTreeMap<u64, SocketAddr> =
             (0..self.nodes).map(|at| (at as u64 + 1, address(at))).collect();
@@ -514,7 +513,7 @@ fn draw_sizes(dice: &mut Dice, max_raft_state: Option<u64>, limits: &Limits, seg
     }
 }
 
-/// One world of six has inboxes that are full now and then: whatever is largest fits an empty one.
+/// One world in six has inboxes that are sometimes full. The largest input still fits an empty inbox.
 fn draw_inbox(dice: &mut Dice, limits: &Limits) -> Bounds {
     if dice.below(6) > 0 {
         return Bounds::default();
@@ -527,12 +526,12 @@ fn draw_inbox(dice: &mut Dice, limits: &Limits) -> Bounds {
     }
 }
 
-/// Where the node in this place is reached.
+/// The address of the node with this index.
 pub fn address(at: usize) -> SocketAddr {
     ([127, 0, 0, 1], 7_001 + at as u16).into()
 }
 
-/// The place of the node at this address.
+/// The index of the node at this address.
 pub fn place(address: SocketAddr) -> usize {
     usize::from(address.port()) - 7_001
 }

@@ -1,5 +1,5 @@
-//! What a node's disk must hold: the batches it was given, and how many of them its log has called durable.
-//! Kept beside the real log over all lives of the node, and compared with what recovery finds.
+//! A model of a node's log: the submitted batches, and those reported as durable. It is kept across restarts, and compared with
+//! the result of each recovery.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -8,7 +8,7 @@ use raftmap::raft::entry::{Kind, command_body, kind, positions, span_body};
 use raftmap_storage::types::{Batch, Entry, HardState, Index, NodeId, Position, SnapshotMark, Term};
 use raftmap_storage::{Recovered, find};
 
-/// An entry's term and checksum: enough to tell it from any other.
+/// An entry's term and checksum, which identify it at its index.
 pub type Mark = (Term, u32);
 
 /// An entry's mark at each index that it spans.
@@ -77,7 +77,7 @@ impl Marks {
     }
 }
 
-/// What a batch does to a log.
+/// The effect of one batch on a log.
 #[derive(Debug)]
 struct Change {
     number: u64,
@@ -102,7 +102,7 @@ impl Change {
 /// A log by its entries' marks.
 #[derive(Clone, Debug, Default)]
 pub struct Log {
-    /// What the snapshot in force stands for.
+    /// The position of the current snapshot.
     pub base: Position,
     /// Some at and below `base` may still be here.
     pub entries: Marks,
@@ -110,7 +110,7 @@ pub struct Log {
 }
 
 impl Log {
-    /// Whether it holds this entry, or a snapshot behind it.
+    /// Whether it holds this entry, or a snapshot that covers it.
     pub fn holds(&self, index: Index, mark: Mark) -> bool {
         self.base.index >= index || self.entries.get(index) == Some(mark)
     }
@@ -146,7 +146,7 @@ impl Log {
         }
     }
 
-    /// What recovery found.
+    /// The log that recovery found.
     pub fn of(recovered: &Recovered) -> Result<Self, String> {
         let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
         let tail: BTreeMap<Index, u32> =
@@ -177,15 +177,14 @@ pub struct Shadow {
     /// With everything that was reported durable.
     pub durable: Log,
     pending: VecDeque<Change>,
-    /// Votes that are durable or were spoken of, over all lives; but for those that an older directory has
-    /// forgotten: another vote in their terms elects nobody, as the atlas says, or is found by what is wrong
-    /// then.
+    /// Votes that are durable or were sent, across restarts. Votes lost by a rollback are removed: the fault atlas ensures that
+    /// a second vote in their terms elects no leader, and otherwise another check fails.
     votes: BTreeMap<Term, NodeId>,
-    /// The first entry of the last sync: nothing on the disk need bear witness to it, nor to those behind it.
+    /// The first entry of the last sync. No later frame proves that it or its successors were synced.
     last_sync: Index,
     /// The hard state before the last sync: nothing need bear witness to a newer one.
     before_last_sync: HardState,
-    /// How far the disk ever reached in each term: what is acknowledged in one may be cut in the next.
+    /// The highest durable index in each term. An entry acknowledged in one term may be truncated in the next.
     reached: BTreeMap<Term, Index>,
 }
 
@@ -204,13 +203,12 @@ impl Shadow {
         Ok(())
     }
 
-    /// Whom this node has voted for, in any of its lives.
+    /// The candidate for which this node voted in `term`, in any of its processes.
     pub fn vote_in(&self, term: Term) -> Option<NodeId> {
         self.votes.get(&term).copied()
     }
 
-    /// The directory is an older one now, or a new one: what it promised is in the others' hands, as the
-    /// atlas says.
+    /// The directory was rolled back or wiped. The fault atlas ensures that the other nodes cover its lost state.
     pub fn set_back(&mut self, found: Log) {
         self.votes.retain(|term, _| *term > self.durable.hard_state.term);
         self.pending.clear();
@@ -245,7 +243,7 @@ impl Shadow {
         Ok(())
     }
 
-    /// Whether a log without this entry and those behind it may be taken for whole.
+    /// Whether recovery may accept a log that lacks this entry and its successors.
     pub fn may_miss(&self, index: Index) -> bool {
         index >= self.last_sync
     }
@@ -262,9 +260,8 @@ impl Shadow {
         *reached = (*reached).max(last);
     }
 
-    /// An acknowledgement leaves in `term`: the disk holds what it speaks of, or did until a later term
-    /// began. What that one's leader had cut, it does not have, so that a majority did not acknowledge it nor
-    /// ever will.
+    /// An acknowledgement is sent in `term`. The disk must hold the entry, or have held it until a later term began. An entry
+    /// that the later leader truncated was not on a majority, and never will be.
     pub fn held(&self, matched: Index, term: Term) -> Result<(), String> {
         let durable = &self.durable;
         let (last, now) = (durable.last(), durable.hard_state.term);
@@ -287,7 +284,7 @@ impl Shadow {
         Err(format!("voted twice in term {}: for {first} and for {vote}", hard_state.term))
     }
 
-    /// A vote leaves: it must be the one for its term, and on the disk, or behind a later term that is.
+    /// A vote is sent. It must be the only vote of its term, and be durable or superseded by a durable later term.
     pub fn speaks(&mut self, term: Term, candidate: NodeId) -> Result<(), String> {
         self.voted(HardState { term, vote: Some(candidate) })?;
         let durable = self.durable.hard_state;
@@ -297,8 +294,7 @@ impl Shadow {
         Err(format!("speaks of its vote for {candidate} in term {term}, its disk says {durable:?}"))
     }
 
-    /// A new life begins with what was recovered: everything durable, and of the rest what a crash may have
-    /// kept.
+    /// A new process begins with the recovered log: everything durable, and any part of the rest that survived the crash.
     pub fn reborn(&mut self, recovered: &Recovered) -> Result<(), String> {
         let found = Log::of(recovered)?;
         self.keeps(&found)?;
@@ -317,7 +313,7 @@ impl Shadow {
         if has.term < had.term || has.term == had.term && had.vote.is_some() && has.vote != had.vote {
             return Err(format!("recovered {has:?}, durable was {had:?}"));
         }
-        // What was under way may have cut the log, or replaced it by a snapshot.
+        // A pending batch may have truncated the log, or replaced it by a snapshot.
         let cut = self.pending.iter().filter_map(|change| change.truncate.map(|to| to.index)).min();
         let reset = self.pending.iter().any(|change| change.snapshot.is_some_and(|mark| mark.reset));
         if !reset {

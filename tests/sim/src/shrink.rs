@@ -90,7 +90,7 @@ impl Shrink {
             return false;
         };
         (self.less, self.failure) = (less, failure);
-        // Numbers of what is not on the schedule any more say nothing.
+        // Skipped fault numbers mean nothing once every kind is disabled.
         let without = &self.less.without;
         if without.is_superset(&faults::names(&self.setup.faults, self.setup.nodes).into_iter().collect()) {
             self.less.skip.clear();
@@ -128,7 +128,7 @@ pub fn replays(setup: &Setup) -> Option<String> {
     (format!("{setup:?}") == format!("{drawn:?}")).then(|| replay(setup))
 }
 
-/// The words of a failure without its numbers, up to the particulars: equal for failures of one invariant.
+/// A failure's message without its numbers and details. It is equal for failures of one invariant.
 pub fn reason(what: &str) -> String {
     let end = what.find([':', '{', '[']).unwrap_or(what.len());
     what[..end].chars().filter(|character| !character.is_ascii_digit()).collect()

@@ -12,15 +12,15 @@ use crate::world::World;
 /// How often the tally is saved.
 const SAVE: Duration = Duration::from_secs(60);
 
-/// Runs worlds until `length` has passed, adding to the tally in `file`; a new one begins at seed `from`.
-/// The seeds are `step` apart. A world that fails is told of at once.
+/// Runs worlds until `length` has passed, adding to the tally in `file`. A new tally begins at seed `from`. The seeds are
+/// `step` apart. A failure is printed immediately.
 ///
 /// # Errors
 /// The file cannot be read, written or understood.
 pub fn run(file: &Path, (from, step): (u64, u64), length: Duration, threads: usize) -> Result<Tally, String> {
     let mut tally = Tally::load(file, from)?;
     let build = build()?;
-    // What was under way when the run before stopped.
+    // The seeds that were running when the previous run stopped.
     let again = std::mem::take(&mut tally.open);
     tally.open.clone_from(&again);
     let (begun, again, tally) = (Instant::now(), Mutex::new(again), Mutex::new(tally));

@@ -13,7 +13,7 @@ use crate::world::{Report, World};
 /// Writes that one of the clients' slots has under way or is pausing between; each comes round every 200 ms.
 const SLOTS: usize = 40;
 
-/// What a run came to.
+/// The result of one measurement.
 #[derive(Debug)]
 pub struct Speed {
     pub report: Report,
@@ -94,7 +94,7 @@ impl Speed {
     }
 }
 
-/// Time that this thread has had on a processor; true time where the system does not say.
+/// This thread's CPU time, or wall time if the system does not report that.
 pub fn cpu() -> Duration {
     let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
     let ran = text.split_whitespace().next().and_then(|nanos| nanos.parse().ok());

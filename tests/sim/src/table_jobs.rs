@@ -16,16 +16,16 @@ use raftmap::storage::table::TableDir;
 use crate::node::{CLUSTER, Node};
 use crate::world::{Inner, World};
 
-/// After one sweep or merge in so many, the tables are read as a power cut would leave them.
+/// After one sweep or merge in this many, the tables are read as a power cut would leave them.
 const COVER_EVERY: u64 = 16;
 
-/// The jobs of one life.
+/// The table jobs of one process.
 pub struct TableJobs {
     pub dir: Arc<TableDir<ModelFs>>,
     /// By the order in which they were started.
     out: BTreeMap<u64, Stage>,
     started: u64,
-    /// So many of the next cold reads hang until [`World::end_hanging_reads`].
+    /// This many of the next cold reads hang until [`World::end_hanging_reads`].
     pub reads_to_hang: u32,
     hanging: Vec<u64>,
 }
@@ -154,7 +154,7 @@ impl World {
         self.inside(at, time, Inner::TableJob(number));
     }
 
-    /// A fault for the next job, which excuses nothing: the node must go on.
+    /// A fault for the next job. It grants no failure allowance, so the node must keep running.
     pub fn draw_job_fault(&mut self, writes: bool) -> Option<Fault> {
         let failing = self.setup.tables.filter(|_| self.calm.is_none())?.failing;
         let dice = &mut self.table_dice;
@@ -184,7 +184,7 @@ impl World {
         let Job::Tables(job) = job else { return with_fault(&disk, fault, || self.run_job(at, job)) };
         let thread = Thread { reads_ahead: self.table_dice.below(2) == 0 };
         match with_fault(&disk, fault, || job.run(&dir, &thread)) {
-            // Before its excuse ends.
+            // Before its failure allowance ends.
             Some(failed @ Input::Failed(_)) => return self.push(at, failed),
             Some(input) => {
                 let time = self.disk_time(at) * u32::from(has_changed_files);

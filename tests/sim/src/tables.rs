@@ -1,4 +1,4 @@
-//! Worlds whose maps outgrow memory: what they draw, and what must hold of a node's tables.
+//! Worlds whose maps outgrow memory: their parameters, and the invariants of a node's tables.
 //!
 //! Each member has tiny bounds of its own, or none, so the digests compare maps with different layers.
 
@@ -122,7 +122,7 @@ impl Node {
         self.unless_rotten(self.inspect(|| map.digest()))
     }
 
-    /// What a check has read from the node's tables, unless the world may have damaged them.
+    /// The result of a check's read of the node's tables. An error is allowed only if the world damages tables.
     pub fn unless_rotten<T>(&self, read: Result<T, TableError>) -> Option<T> {
         read.inspect_err(|error| assert!(self.may_rot && error.is_damage(), "{}: {error:?}", self.id())).ok()
     }

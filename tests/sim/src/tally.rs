@@ -1,5 +1,4 @@
-//! What many worlds came to together, in memory and as the lines of a file: a long run goes on where it
-//! stopped.
+//! The combined results of many worlds, in memory and as a text file from which a long run resumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -9,7 +8,7 @@ use crate::history;
 use crate::marks;
 use crate::world::Report;
 
-/// From so many counted worlds on, each mark must have been met: the rarest comes once in some 5,000.
+/// From this many counted worlds on, every mark must have been reached. The rarest occurs once in about 5,000.
 const LONG: u64 = 40_000;
 
 /// See the module's description.
@@ -37,15 +36,15 @@ pub struct Tally {
     /// In how many worlds a fault was drawn and never went wrong.
     pub never: BTreeMap<String, u64>,
     pub marks: BTreeMap<String, u64>,
-    /// Worlds by the program that ran them, which its file's hash names: what several found is not what one
-    /// did.
+    /// The number of worlds by the hash of the executable that ran them, so that results of several builds are not taken for
+    /// one.
     pub builds: BTreeMap<String, u64>,
     /// Why, by seed.
     pub violations: BTreeMap<u64, String>,
 }
 
 impl Tally {
-    /// A seed that nobody has begun.
+    /// Takes the next unused seed.
     pub fn begin(&mut self) -> u64 {
         let seed = self.next;
         self.next += 1;

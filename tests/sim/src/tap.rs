@@ -1,6 +1,5 @@
-//! What a script learns of the world it drives: the answers to what it proposed itself, every entry that was
-//! ever submitted to a disk, and how much was said between members. It also holds back replies, where a
-//! script wants them late.
+//! A script's view of the world that it drives: the responses to its own proposals, every entry that was submitted to a disk,
+//! and the traffic between members. It can also delay replies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -17,7 +16,7 @@ use crate::shadow::{marks, proposals};
 /// The client that a script proposes as. No connection has this number.
 pub const SCRIPT: ClientId = ClientId(u64::MAX);
 
-/// A write's number: its session, and its place in it.
+/// A write's session and sequence number.
 pub type Number = (SessionId, u64);
 
 /// See the module's description.
@@ -26,16 +25,16 @@ pub struct Tap {
     limits: Limits,
     /// By the request's id. Each request is answered at most once.
     pub answers: BTreeMap<u64, Response>,
-    /// Writes of clients among all entries ever submitted; others are there as `None`.
+    /// Every entry that was ever submitted, with its number if it is a client's write.
     entries: BTreeMap<(Index, Term), (u32, Option<Number>)>,
     pub traffic: Traffic,
-    /// Calls of clients that have ended since somebody looked, by client and place in the history.
+    /// Client calls that have ended since this was last taken, by client and index in the history.
     pub ended: Vec<(usize, usize)>,
     /// Holds back two replies of three.
     pub late: Option<Dice>,
 }
 
-/// What members said to each other.
+/// The traffic between members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Messages that ask for a reply, and pieces of snapshots.
@@ -85,7 +84,7 @@ impl Tap {
         }
     }
 
-    /// The write at this place, if a client's write stands there.
+    /// The client's write at this index and term, if there is one.
     pub fn write_at(&self, index: Index, term: Term) -> Option<Number> {
         self.entries.get(&(index, term)).and_then(|(_, number)| *number)
     }

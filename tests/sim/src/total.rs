@@ -1,5 +1,5 @@
-//! Every copy of an acknowledged record is damaged. Then there is one right answer: every node halts, says
-//! which record it is, and nobody serves anything any more.
+//! Every copy of an acknowledged record is damaged. The only correct result is that every node halts and names the record, and
+//! no request is served.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -12,20 +12,18 @@ use crate::damage::{files, is_segment};
 use crate::life::Crash;
 use crate::world::{Event, World};
 
-/// Records that are tried: one of the last sync is the end of what was being written, for all that a log can
-/// know.
+/// How many records are tried. Damage to a record of the last sync looks like a torn tail, and does not qualify.
 const TRIES: u64 = 8;
 /// Within that time all nodes have the same log.
 const REST: Duration = Duration::from_secs(3);
-/// By then whatever was on its way has arrived.
+/// Every message in flight has arrived within this time.
 const SILENT_FROM: Duration = Duration::from_secs(4);
 /// How long the silence is listened to.
 const SILENT_FOR: Duration = Duration::from_secs(2);
 
 impl World {
-    /// All nodes stop, and each copy of one acknowledged record is damaged, with others behind it. From here
-    /// on nobody mends anything. The record's place; `None` where no record is in every log, with another
-    /// sync behind it.
+    /// Stops all nodes, and damages each copy of one acknowledged record that has successors. Nothing is repaired afterwards.
+    /// Returns the record's position; `None` if no record is in every log and followed by another sync.
     pub fn damage_everywhere(&mut self) -> Option<Position> {
         if self.nodes.iter().any(|node| !matches!(node.harm, Harm::None) || node.locked_out) {
             return None;
@@ -76,7 +74,7 @@ impl World {
         Some((index, disks))
     }
 
-    /// Everybody is to have the record first: all come to rest, once.
+    /// Heals all nodes once, so that every log has the record.
     pub fn rests_before_total_damage(&mut self) -> bool {
         let rests = self.setup.faults.total && !std::mem::replace(&mut self.rested, true);
         if rests {
@@ -95,7 +93,7 @@ impl World {
         true
     }
 
-    /// Nobody runs; and after a while, nobody has answered.
+    /// Checks that no node runs, and after a while that no call was answered.
     pub fn silent(&mut self, before: Option<u64>) {
         let running: Vec<usize> = (0..self.nodes.len()).filter(|at| self.nodes[*at].life.is_some()).collect();
         assert!(running.is_empty(), "nodes {running:?} run, and a record of theirs is damaged everywhere");

@@ -1,5 +1,5 @@
-//! What happened: a hash of everything (each event, the bytes of each message, request and reply), the words
-//! of the latest, and how often each rare thing was met.
+//! The trace of a world: a hash of every event and of the bytes of every message, the latest events as text, and the counts of
+//! the coverage marks.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt::Write;
@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::marks;
 
-/// Lines that are kept in words.
+/// The number of recent events that are kept as text.
 const KEPT: usize = 400;
 
 /// See the module's description.
@@ -35,7 +35,7 @@ struct Line {
 }
 
 impl Trace {
-    /// One event at a node (or client), with two numbers that tell it from its like.
+    /// Records an event at a node or client, with two numbers that distinguish it from similar events.
     pub fn note(&mut self, at: Duration, node: usize, what: &'static str, a: u64, b: u64) {
         self.numbers(at, [node as u64, a, b]);
         self.hash.bytes(what.as_bytes());
@@ -52,7 +52,7 @@ impl Trace {
         numbers.into_iter().for_each(|number| self.hash.word(number));
     }
 
-    /// What was said, for the hash alone.
+    /// Adds a message's bytes to the hash only.
     pub fn bytes(&mut self, bytes: &[u8]) {
         self.hash.bytes(bytes);
     }
@@ -76,7 +76,7 @@ impl Trace {
         self.hash.0
     }
 
-    /// The latest events in words.
+    /// The latest events as text.
     pub fn story(&self) -> String {
         let mut story = String::new();
         for Line { at, node, what, a, b } in &self.lines {
@@ -86,7 +86,7 @@ impl Trace {
     }
 }
 
-/// Eight bytes at a time: it takes in everything that is said, and need not withstand anybody.
+/// A fast, non-cryptographic hash of eight bytes at a time, because it covers every message.
 #[derive(Clone, Copy, Debug, Default)]
 struct Hash(u64);
 

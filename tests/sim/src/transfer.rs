@@ -27,11 +27,11 @@ pub struct Transfer {
     from: usize,
     from_life: u64,
     to: usize,
-    /// Who is to get it.
+    /// The receiver.
     peer: Incarnation,
     /// Of the leader that sends it.
     term: Term,
-    /// The receiving life, once it has begun to receive.
+    /// The receiving process, once it has begun to receive.
     receiving: Option<(u64, Arriving<ModelFs>)>,
     snapshot: SnapshotId,
     announcement: Bytes,
@@ -135,7 +135,7 @@ impl World {
         }
     }
 
-    /// What is sent for a snapshot: the file that a member without tables would have written.
+    /// The file to send for a snapshot: the one that a member without tables would have written.
     fn with_all_pairs(&mut self, at: usize, own: Reader, tables: Vec<Table>) -> Option<Reader> {
         let node = &self.nodes[at];
         if self.setup.tables.is_none() {
@@ -215,7 +215,7 @@ impl World {
             Body::File(raw) => raw.slice(begin..end),
             Body::Stream(stream) => {
                 let read = |from: usize, to: usize| stream.read(from as u64, to - from, || false);
-                // A sender reads ahead of what arrives, and so goes back when it resumes.
+                // A sender reads ahead of the receiver, and so seeks back when it resumes.
                 let piece =
                     read(begin, end).and_then(|it| read(end, (end + 100).min(transfer.length)).and(Ok(it)));
                 piece.map_err(|error| self.sending_failed(transfer.from, error))?

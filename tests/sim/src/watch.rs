@@ -1,6 +1,6 @@
-//! What must hold after every event, whatever happened: seen from outside of all nodes, and from their disks.
-//! What a disk holds is what its log said it had synced; that this is so is looked up on the disk itself at
-//! each start, each purge and every so many batches.
+//! The invariants that must hold after every event, checked from outside the nodes and on their disks. A disk is assumed to
+//! hold everything that its log reported as synced. That assumption is checked on the disk itself at each start, at each purge,
+//! and periodically.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use crate::shadow::Mark;
 /// counted.
 const NO_OPS: u64 = 16;
 
-/// See the module's description. A check that fails is an error in words.
+/// See the module's description. A failed check returns its message as an error.
 #[derive(Debug, Default)]
 pub struct Watch {
     leaders: BTreeMap<Term, Incarnation>,
@@ -40,7 +40,7 @@ pub struct Watch {
     pub compared: u64,
     /// By index, and whether the file leaves its pairs to tables.
     snapshots: BTreeMap<(Index, bool), SnapshotId>,
-    /// By node: events since its whole log was looked at.
+    /// For each node, the events since its whole log was checked.
     unseen: Vec<u64>,
     /// Bytes of the largest entry so far.
     largest: u64,
@@ -68,7 +68,7 @@ impl Watch {
         self.entries.written(id, &node.shadow.log, &batch.entries)
     }
 
-    /// A world of one node begins a new life in this term.
+    /// A sole voter restarts in this term.
     pub fn reborn_alone(&mut self, term: Term) {
         self.entries.forget_above(term);
         self.reads.forget_above(term);
@@ -79,12 +79,12 @@ impl Watch {
         &self.committed
     }
 
-    /// Who counts, by the newest configuration that was ever seen committed.
+    /// The newest configuration that was ever seen committed.
     pub fn configuration(&self) -> Option<&Arc<Configuration>> {
         self.configurations.newest()
     }
 
-    /// Whether anybody was elected in a later term.
+    /// Whether a leader was elected in a later term.
     pub fn reigns_after(&self, term: Term) -> bool {
         self.leaders.last_key_value().is_some_and(|(latest, _)| *latest > term)
     }
@@ -106,7 +106,7 @@ impl Watch {
         entries::complete(id, state.term, &node.shadow.log, &self.committed, &self.committed_in)
     }
 
-    /// Nothing leaves that is not on the sender's disk, nor tells of a commit that was not one.
+    /// A message reflects only durable state of its sender, and only real commits.
     pub fn sent(&self, nodes: &mut [Node], at: usize, to: Option<usize>, outbound: &Outbound) -> Checked {
         if let Some(to) = to {
             acknowledges_what_the_leader_has(nodes, at, to, outbound)?;
@@ -155,7 +155,7 @@ impl Watch {
         }
     }
 
-    /// A client may be told of a write when it is committed and a majority of disks has it.
+    /// A write may be acknowledged once it is committed and on a majority of disks.
     pub fn answered(&mut self, nodes: &[Node], by: &[&Arc<Configuration>], response: &Response) -> Checked {
         let Ok(Answer::Written { index, .. } | Answer::Transacted { index, .. }) = &response.body else {
             return Ok(());
@@ -167,8 +167,7 @@ impl Watch {
         }
     }
 
-    /// A node has moved on: what it calls committed is what everybody calls committed, and a majority's disks
-    /// hold it.
+    /// A node has made progress. Its committed entries must equal those of every other node, and be on a majority of disks.
     pub fn moved(&mut self, nodes: &[Node], at: usize) -> Result<Index, String> {
         let node = &nodes[at];
         let Some(life) = &node.life else { return Ok(Index(0)) };
@@ -199,7 +198,7 @@ impl Watch {
                 status.term, status.committed
             ));
         }
-        // A node that cannot read its log ends halfway: what it has not handed out is nobody's.
+        // A node that cannot read its log stops midway. Entries that it has not handed out do not count.
         let committed = match raft.has_ready() {
             true => status.committed.min(node.shadow.log.last()),
             false => status.committed,
@@ -217,7 +216,7 @@ impl Watch {
                 self.configurations.committed(nodes, index, configuration)?;
             }
         }
-        // How large its last entry is, a node says as it writes it.
+        // The size of the last entry is known only once the node has submitted it.
         if node.shadow.log.term_at(status.last.index) == Some(status.last.term) {
             self.bytes(node, status.raft_state_bytes)?;
         }
@@ -225,7 +224,7 @@ impl Watch {
         Ok(committed)
     }
 
-    /// A look at a whole log costs as much as it is long: over so many events that is one entry for each.
+    /// Checking a whole log costs its length, so it is done once in that many events.
     fn looks_within(&mut self, at: usize, length: u64) -> bool {
         self.unseen.resize(self.unseen.len().max(at + 1), 0);
         self.unseen[at] += 1;
@@ -343,7 +342,7 @@ fn snapshot_of(node: &Node) -> Index {
     running.unwrap_or(node.shadow.log.base.index)
 }
 
-/// Leaders that have written to its log behind its snapshot.
+/// The number of terms in its log after its snapshot.
 fn terms_of(node: &Node) -> u64 {
     let entries = node.shadow.log.entries.from(snapshot_of(node).next());
     let mut terms: Vec<Term> = entries.map(|(_, mark)| mark.0).collect();
@@ -351,11 +350,11 @@ fn terms_of(node: &Node) -> u64 {
     terms.len() as u64
 }
 
-/// What a node holds for others is bounded.
+/// The requests that wait at a node are bounded.
 fn held(node: &Node) -> Checked {
     let Some(life) = &node.life else { return Ok(()) };
     let held = life.replica.held();
-    // So many writes, and as many reads. With tables, the readers have some more.
+    // That many writes, and as many reads. With tables, the readers hold some more.
     let readers = if node.table_dice.is_some() { node.sizes.tables.readers } else { 0 };
     let most = 2 * node.sizes.waiting + readers;
     if held.waiting <= most {
@@ -364,9 +363,8 @@ fn held(node: &Node) -> Checked {
     Err(format!("{} holds {held:?}, at most {most} may wait", node.id()))
 }
 
-/// Of what a follower acknowledges, the last entry is the one that the leader has there. One that has gone on
-/// to a later term may have replaced it since: such an acknowledgement is as good as one that was long on its
-/// way.
+/// The last entry that a follower acknowledges equals the leader's at that index. A follower that has moved to a later term may
+/// have replaced it, which is equivalent to a long-delayed acknowledgement.
 fn acknowledges_what_the_leader_has(nodes: &[Node], at: usize, to: usize, outbound: &Outbound) -> Checked {
     let Body::AppendReply(AppendOutcome::Accepted { matched, .. }) = &outbound.message.body else {
         return Ok(());

@@ -1,5 +1,5 @@
-//! One world: nodes, clients and the network between them, and the one queue of what happens next. Nothing
-//! runs but what the queue says; equal seeds give equal worlds.
+//! One world: nodes, clients, the network between them, and the event queue. Only queued events run, so equal seeds give equal
+//! worlds.
 
 use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,9 +46,9 @@ const EVENTS_PER_SECOND: u64 = 200_000;
 /// Something that happens at its time.
 #[derive(Debug)]
 pub enum Event {
-    /// To the node in this place, in this life of it.
+    /// For the node with this index, if it is still this process.
     Node(usize, u64, Inner),
-    /// A message from a member on the disk that it had, to whatever life is there.
+    /// A message from a member and its disk at that time, to the receiver's current process.
     Peer {
         from: usize,
         life: u64,
@@ -70,7 +70,7 @@ pub enum Event {
         number: u64,
     },
     Operator(Step),
-    /// A person asks for what is wanted of the members.
+    /// An administrator sends or retries a request.
     AdminRequest(u64),
     Request {
         connection: u64,
@@ -84,7 +84,7 @@ pub enum Event {
     Response {
         connection: u64,
         response: Box<Response>,
-        /// What the node said of its cluster when it sent this.
+        /// The node's cluster information when it sent the response.
         info: ServerInfo,
     },
     Connected {
@@ -99,17 +99,17 @@ pub enum Event {
     },
     Transfer(u64),
     Issue(usize),
-    /// A client goes on with what it builds, if it is still this life.
+    /// A client issues the next call of a recipe, if it is still this process.
     Recipe(usize, u64, Recipe),
     ClientTick(usize),
     Start(usize),
     Resume(usize, u64),
     Fault,
-    /// A node in a crash loop dies again, if it is still this life.
+    /// A node in a crash loop crashes again, if it is still this process.
     Relapse(usize, u64),
-    /// A clock that stood still goes on, if it is still this life.
+    /// A frozen clock resumes, if it is still this process.
     ClockGoesOn(usize, u64),
-    /// Somebody works on a directory, for the nth time.
+    /// The nth attempt to replace a directory.
     Directory(usize, Directory, u32),
     /// A partition ends.
     HealLinks,
@@ -120,12 +120,12 @@ pub enum Event {
     Calm,
     StopClients,
     Look,
-    /// Nobody serves: answers so far, once that was looked at.
+    /// Checks that no node serves. Holds the number of answered calls at the previous check.
     Silent(Option<u64>),
 }
 
 impl Event {
-    /// What tells it from its like. Bytes are in the trace since they were sent.
+    /// The numbers that identify it in the trace. Its bytes were hashed when they were sent.
     fn numbers(&self) -> [u64; 3] {
         let pair = |kind: u64, a: usize, b: usize| [kind, a as u64, b as u64];
         match self {
@@ -221,7 +221,7 @@ pub struct World {
     /// Present where a script drives the world.
     pub tap: Option<Tap>,
     pub history: Vec<Call>,
-    /// Versions that clients have heard of.
+    /// The latest version of each key that clients have seen.
     pub versions: BTreeMap<String, u64>,
     /// Calls that ended with an answer.
     pub done: u64,
@@ -229,7 +229,7 @@ pub struct World {
     /// By client: when the latest of them began.
     pub last_done: Vec<Duration>,
     pub schedule: Dice,
-    /// What crashes leave, and what copies are.
+    /// Draws the effects of crashes, and the seeds of copied disks.
     pub disks: Dice,
     /// How long disks take.
     pub latencies: Dice,
@@ -241,7 +241,7 @@ pub struct World {
     pub has_quota_by_disk: bool,
     /// Belongs to the fault that strikes.
     pub nemesis: Dice,
-    /// What comes of faults later: restarts, relapses, repairs.
+    /// Draws the later consequences of faults: restarts, crash loops, repairs.
     pub aftermath: Dice,
     pub plan: Schedule,
     pub calm: Option<Duration>,
@@ -250,7 +250,7 @@ pub struct World {
     pub broken: BTreeSet<usize>,
     /// When the latest write began that was acknowledged to a client.
     pub last_write: Duration,
-    /// What may have cost an election: faults, their ends, crashes.
+    /// A count of the events that may cause an election: faults, their ends, and crashes.
     pub upsets: u64,
     pub over: bool,
     /// Before total damage all came to rest.
@@ -259,7 +259,7 @@ pub struct World {
     pub halted: bool,
 }
 
-/// What a world came to.
+/// The result of a world that passed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
     pub hash: u64,
@@ -270,7 +270,7 @@ pub struct Report {
     pub time: Duration,
     pub done: u64,
     pub marks: Marks,
-    /// Operations that each checker looked at.
+    /// The number of operations that each checker examined.
     pub checked: BTreeMap<&'static str, u64>,
     /// How often each kind of fault that was drawn struck.
     pub faults: BTreeMap<String, u64>,
@@ -291,9 +291,9 @@ impl Report {
 /// Why a world ended before its time.
 #[derive(Clone, Debug)]
 pub struct Failure {
-    /// The reason, in words.
+    /// The panic message.
     pub what: String,
-    /// The latest events, the nodes and the setup, in words.
+    /// The latest events, the nodes and the setup, as text.
     pub story: String,
     pub at: Duration,
     /// The faults until then.
@@ -317,7 +317,7 @@ impl World {
         Self::new(setup).lived()
     }
 
-    /// Goes on to the end.
+    /// Runs to the end.
     ///
     /// # Panics
     /// As [`World::run`].
@@ -490,7 +490,7 @@ impl World {
             popped: 0,
             setup,
         };
-        // What a world before this one left on this thread.
+        // Discards the marks that an earlier world left on this thread.
         take_marks(|_| {});
         world.begin();
         world
@@ -588,8 +588,8 @@ impl World {
         }
     }
 
-    /// What was drawn shall have its turn, and clients theirs, if it takes three times as long: a world in
-    /// which a fault never struck, or hardly anything was done, shows nothing.
+    /// Faults continue for up to three times as long, until each enabled kind has taken effect and clients have been served.
+    /// Otherwise the world would prove nothing.
     fn shows_nothing_yet(&self) -> bool {
         let Setup { safety, less, .. } = &self.setup;
         let waits =
@@ -650,7 +650,7 @@ impl World {
     }
 }
 
-/// A world that is driven from outside tells its story where it fails; [`World::attempt`] keeps it.
+/// A world that a test drives prints its diagnostics on a panic. [`World::attempt`] returns them instead.
 impl Drop for World {
     fn drop(&mut self) {
         if std::thread::panicking() {

@@ -1,4 +1,4 @@
-//! The log's two threads of a simulated node: the log writer and the log are the real ones, and what
+//! The log's two threads of a simulated node. The log writer and the log are the real ones, and whatever
 //! `node::log_threads` waits for in the real world takes simulated time.
 
 use std::collections::VecDeque;
@@ -17,7 +17,7 @@ pub struct Writer {
     orders: VecDeque<Order<ModelFs>>,
     /// A sync was begun and has not ended.
     syncing: Option<Syncing>,
-    /// What a crash in its midst may half have done.
+    /// The maintenance in progress, which a crash may leave half done.
     pub chore: Option<Chore<ModelFs>>,
     /// When the thread is to be woken, in the world's time.
     pub alarm: Option<Duration>,
@@ -29,7 +29,7 @@ enum Syncing {
     Witness,
 }
 
-/// What came of a turn.
+/// The result of one step.
 #[derive(Default)]
 pub struct Done {
     pub tell: Option<Input>,

@@ -1,5 +1,4 @@
-//! What goes wrong on a machine: the job says what, where, and what now; nothing half written is left, and it
-//! goes on later.
+//! Faults on a machine: the job reports the cause, the location and the remedy, leaves no partial file, and can resume.
 
 use std::fs;
 
@@ -61,7 +60,7 @@ fn a_failing_task_is_tried_three_times_and_its_stderr_is_reported() {
     job.check_alone();
 }
 
-/// What is done stays done, whatever the next command is, and files that got lost or damaged are made again.
+/// Finished tasks stay finished under any later command, and lost or damaged files are recomputed.
 #[test]
 fn a_failed_job_resumes_with_a_corrected_command_and_keeps_finished_tasks() {
     let mut job = Job::new("typo", "echo $RAFTMAP_FILE >> maps; catt", "unik -c");
@@ -133,7 +132,7 @@ fn rerunning_a_finished_job_finds_its_result_and_reports_changed_inputs() {
     assert!(ended.code == Some(0) && ended.text().contains(r#""changed":true"#), "{ended:?}");
 }
 
-/// The others have it, and come to what it could not do.
+/// The other workers have the program, and take over its tasks.
 #[test]
 fn a_worker_without_the_program_does_not_stop_the_other_workers() {
     let map = format!("[ $HAS_IT ] || {{ echo >> tried; exit 127; }}; {}; cat", until("go"));
@@ -186,8 +185,7 @@ fn an_empty_reduce_command_is_valid_and_gives_empty_output() {
     assert_eq!(job.results().concat(), "");
 }
 
-/// The limit of a file's size stands in for a full disk where nobody may make one: it hits the worker and not
-/// the node.
+/// A limit on file size stands in for a full disk, which needs privileges. It affects the worker and not the node.
 #[test]
 fn an_unwritable_output_file_ends_the_worker_and_not_the_job() {
     let mut job = Job::new("limited", "cat", "uniq -c");
@@ -225,8 +223,8 @@ fn parts(job: &Job) -> usize {
     runs.filter(|file| file.as_ref().unwrap().file_name().to_str().unwrap().contains('.')).count()
 }
 
-/// Keys and values are bytes, a line need not have a tab, nor the last one an end; large files are cut at
-/// line ends, and what does not fit into memory goes through files.
+/// Keys and values are bytes. A line may lack a tab, and the last line its newline. Large files are split at line ends, and
+/// data that exceeds memory spills to files.
 #[test]
 fn lines_of_any_content_pass_through_a_job_unchanged() {
     let mut job = Job::new("bytes", "cat", "cat");

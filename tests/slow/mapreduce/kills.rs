@@ -1,5 +1,4 @@
-//! Whoever is killed, and whenever: the rest goes on, nobody does what was finished again, and the results
-//! are the same.
+//! After a kill of any process at any time, the job continues, no finished task is repeated, and the results are the same.
 
 use std::time::Duration;
 
@@ -33,8 +32,7 @@ fn kill_in_turn(job: &Job, server: &mut Server, workers: &mut [Running], held: &
     job.wait_lines(held, before + 2, workers);
 }
 
-/// The first four files are mapped at once, and two results are made; everybody else waits for a word of the
-/// test.
+/// The first four files are mapped immediately, and two results are written. All other tasks wait for a signal from the test.
 #[test]
 fn a_job_survives_a_kill_of_any_process_in_any_phase() {
     let map = format!(
@@ -71,8 +69,7 @@ fn a_job_survives_a_kill_of_any_process_in_any_phase() {
     job.check();
 }
 
-/// Without servers one process has everything. It is killed wherever it happens to be, and called again in
-/// the same words.
+/// Without servers, one process runs the whole job. It is killed at a random point, and rerun with the same arguments.
 #[test]
 fn a_local_job_resumes_after_a_kill() {
     let job = Job::new("alone", r#"echo >> calls; tr -cs A-Za-z "\n""#, "echo >> calls; uniq -c");
@@ -98,7 +95,7 @@ fn a_local_job_resumes_after_a_kill() {
     }
 }
 
-/// Whoever says that a job is done may be killed before he has cleared up.
+/// The process that marks a job as done may be killed before it has cleaned up.
 #[test]
 fn rerunning_a_finished_job_removes_its_leftover_files() {
     let job = Job::new("left", "cat", "uniq -c");
@@ -113,8 +110,7 @@ fn rerunning_a_finished_job_removes_its_leftover_files() {
     job.check();
 }
 
-/// A worker that is stopped loses its task. When it goes on it finds that somebody else was first, and leaves
-/// nothing behind.
+/// A suspended worker loses its task. When it resumes, it finds that another worker has finished first, and leaves no files.
 #[test]
 fn a_silent_worker_loses_its_task() {
     let map = format!(
@@ -135,8 +131,8 @@ fn a_silent_worker_loses_its_task() {
     job.check();
 }
 
-/// Its worker lives, and stops asking for more time. Whoever is idle tries the same task, and the job does
-/// not wait for the first.
+/// The task's worker stays alive and stops extending its lease. An idle worker runs the same task, and the job does not wait
+/// for the first.
 #[test]
 fn a_hanging_task_does_not_block_the_job() {
     let map = format!(

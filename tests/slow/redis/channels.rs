@@ -31,8 +31,8 @@ async fn messages_reach_the_subscribers_of_every_member_in_order() {
     client.check("PUBLISH news 5", ":0");
 }
 
-/// Subscribes to one channel between two messages, and ends that behind a third. The subscriber has another subscription, so its
-/// watch runs all along. Returns the payloads that it got, or `None` if it was disconnected.
+/// Subscribes to one channel between two messages, and unsubscribes after a third. The subscriber has another subscription, so
+/// its watch runs throughout. Returns the payloads that it got, or `None` if it was disconnected.
 fn one_subscription(publisher: &mut Client, subscriber: &mut Client, round: usize) -> Option<Vec<String>> {
     let (begin, end, name) = [
         ("SUBSCRIBE", "UNSUBSCRIBE news", "news"),

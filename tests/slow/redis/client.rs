@@ -77,7 +77,7 @@ impl<S: Read + Write> Client<S> {
         lines.lines().map(|_| self.reply()).collect::<Vec<_>>().join(" ")
     }
 
-    /// Sends one command whose words may hold anything.
+    /// Sends one command whose arguments may hold any bytes.
     pub(crate) fn call(&mut self, words: &[&str]) -> String {
         let bulks: String = words.iter().map(|word| format!("${}\r\n{word}\r\n", word.len())).collect();
         self.0.get_mut().write_all(format!("*{}\r\n{bulks}", words.len()).as_bytes()).unwrap();
@@ -102,7 +102,7 @@ impl<S: Read + Write> Client<S> {
         words.join(" ")
     }
 
-    /// What arrives until the server closes the connection, which it must.
+    /// Reads until the server closes the connection, which it must.
     #[track_caller]
     pub(crate) fn rest(mut self) -> String {
         let mut rest = String::new();

@@ -34,7 +34,7 @@ fn a_host_name_that_resolves_to_a_new_address_is_followed() {
     for host in [2, 3] {
         let addr = SocketAddr::from(([127, 0, 0, host], port));
         std::fs::write(&hosts, format!("{} two.test\n", addr.ip())).unwrap();
-        // It is told of nobody, and so has to be found.
+        // It has no peer addresses, so the other node must dial it.
         let two = Plan::new(node(&authority, 2), addr, &[]).start(&runtime);
         if host == 2 {
             one.peers.set([(2, vec![format!("two.test:{port}").into()])].into());

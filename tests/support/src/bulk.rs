@@ -1,4 +1,4 @@
-//! Pairs that make a map outgrow the memory of a test's nodes, and what they must hold.
+//! Pairs that make a map outgrow the memory of a test's nodes, and their expected values.
 
 use std::collections::BTreeMap;
 use std::ops::Range;

@@ -38,7 +38,7 @@ impl Ended {
         Self { code: output.status.code(), stdout: output.stdout, stderr }
     }
 
-    /// With this exit code, or the test fails with all that was said.
+    /// Fails the test, with the whole output, unless the command exited with this code.
     #[track_caller]
     pub fn code(self, code: i32) -> Self {
         assert_eq!(self.code, Some(code), "{self:?}");

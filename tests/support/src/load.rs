@@ -42,7 +42,7 @@ impl Load {
         .await;
     }
 
-    /// Stops the writers, and compares the map with what was acknowledged to them.
+    /// Stops the writers, and compares the map with their acknowledged writes.
     pub async fn stop_and_check(self, clerk: &Clerk) {
         self.progress.is_over.store(true, Ordering::Relaxed);
         for writer in self.writers {

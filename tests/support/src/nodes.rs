@@ -66,7 +66,7 @@ impl Deref for Member {
 /// A cluster in this process. `nodes[id]` is a running [`Member`].
 pub struct Nodes {
     pub running: BTreeMap<u64, Member>,
-    /// What a node is started with.
+    /// The configuration of each node.
     pub configs: BTreeMap<u64, NodeConfig>,
     pub dir: TempDir,
 }

@@ -1,4 +1,4 @@
-//! What an operator does to a [`Cluster`], rightly or not, and what is looked at afterwards.
+//! An operator's actions on a [`Cluster`], correct or not, and the checks afterwards.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -103,7 +103,7 @@ impl Cluster {
         copy_dir(&self.node_dir(id), &self.volume(id));
     }
 
-    /// What was unmounted or copied takes the place of the data directory.
+    /// Replaces the data directory by the unmounted or copied volume.
     pub fn mount(&self, id: u64) {
         fs::remove_dir_all(self.node_dir(id)).unwrap();
         fs::rename(self.volume(id), self.node_dir(id)).unwrap();
@@ -204,7 +204,7 @@ impl Cluster {
         eventually("a whole cluster", async || clerk.members().await.ok().filter(is_whole)).await
     }
 
-    /// What a node says of its cluster, once it answers.
+    /// A node's cluster information, once it responds.
     pub async fn info(&self, id: u64) -> ClusterInfo {
         let (address, options) = (self.addresses[&id], self.options());
         let ask = async || admin::cluster_info(address, &options, DEADLINE).await;
@@ -227,7 +227,7 @@ impl Cluster {
         assert_eq!(status.code(), Some(5));
     }
 
-    /// Until a node is fenced with these words. It does not start again, and that changes nothing in its files.
+    /// Waits until a node is fenced with this message. It must then refuse to start, and change no file.
     pub async fn wait_fenced(&mut self, id: u64, words: &str) {
         self.wait_exit(id).await;
         let reason = fs::read_to_string(self.node_dir(id).join("FENCED")).unwrap_or_default();

@@ -35,7 +35,7 @@ pub struct Cluster {
     pub dir: TempDir,
     layout: Layout,
     pub addresses: BTreeMap<u64, SocketAddr>,
-    /// Who begins the cluster; the others join it. With nobody, each has `--join` with the addresses of all.
+    /// The initial members; the others join them. If there are none, each node has `--join` with the addresses of all.
     pub founders: Vec<u64>,
     /// The nodes that join with `--learner`.
     pub learners: Vec<u64>,
@@ -219,7 +219,7 @@ impl Cluster {
         self.clerk_of(&self.named())
     }
 
-    /// One that was told of these servers alone.
+    /// A client that is given only these servers.
     pub fn clerk_of(&self, servers: &[u64]) -> Clerk {
         let addresses: Vec<SocketAddr> = servers.iter().map(|id| self.addresses[id]).collect();
         Clerk::connect(&addresses, &self.options()).unwrap().with_deadline(DEADLINE)

@@ -73,7 +73,7 @@ fn built() -> &'static Path {
         // `--examples` also selects the features of the dev-dependencies, which the test was built with.
         cargo.args(["build", "--quiet", "--bins", "--examples", "--profile"]).arg(profile);
         cargo.arg("--target-dir").arg(Program::target_dir());
-        // What cargo told this process of its own package would make some build scripts run again.
+        // The variables that cargo set for this package would make some build scripts run again.
         for (name, _) in std::env::vars_os() {
             if ["CARGO_PKG_", "CARGO_MANIFEST_"].iter().any(|own| name.to_string_lossy().starts_with(own)) {
                 cargo.env_remove(name);

@@ -79,7 +79,7 @@ impl Running {
         Ended { code: status.code(), stdout, stderr: self.stderr() }
     }
 
-    /// What stands behind these words in the next line that has them.
+    /// Waits for the next line that contains `text`, and returns the rest of that line.
     #[track_caller]
     pub fn says(&self, words: &str) -> String {
         let (mut others, end) = (Vec::new(), Instant::now() + DEADLINE);

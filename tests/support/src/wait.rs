@@ -11,7 +11,7 @@ pub const TIMEOUT: &str = "60s";
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What one poll of [`eventually`] saw: `true`, `Some` or `Ok` ends the wait. The last `Err` is shown if the wait fails.
+/// The result of one poll of [`eventually`]: `true`, `Some` or `Ok` ends the wait. The last `Err` is shown if the wait fails.
 pub trait Observation {
     type Value;
 

@@ -1,4 +1,4 @@
-//! What may be done to single packets, below streams and frames.
+//! Attacks on single packets, below streams and frames.
 
 use super::*;
 
@@ -23,8 +23,8 @@ fn random_datagrams_on_the_port_change_nothing() {
     world.admits(|| world.shown("eve"));
 }
 
-/// With a ticket of an earlier connection a client could send requests before the handshake, and whoever
-/// records its first packets could send them again.
+/// With a ticket of an earlier connection, a client could send requests before the handshake, and an eavesdropper could replay
+/// them.
 #[test]
 fn no_application_data_is_sent_before_the_handshake_completes() {
     let world = World::new(|_| {});
@@ -41,8 +41,7 @@ fn no_application_data_is_sent_before_the_handshake_completes() {
     });
 }
 
-/// A connection stays where it was made: whoever shows up from another address with its packets is not
-/// answered there.
+/// Packets of a connection that arrive from another address get no response there.
 #[test]
 fn a_connection_cannot_migrate_to_another_address() {
     let world = World::new(|_| {});
@@ -57,8 +56,8 @@ fn a_connection_cannot_migrate_to_another_address() {
     });
 }
 
-/// A middleman in front of the server, who sends every packet of the client twice: once more at the end, all
-/// together, from an address of his own too.
+/// A proxy in front of the server sends every packet of the client twice, and at the end replays them all, also from its own
+/// address.
 #[test]
 fn replayed_packets_have_no_effect() {
     let world = World::new(|_| {});

@@ -6,7 +6,7 @@ const SNAPSHOT_OFFER: u8 = 4;
 const SNAPSHOT_ACCEPT: u8 = 5;
 const SNAPSHOT_REFUSE: u8 = 6;
 
-/// Remembers only whether it was told that the body is whole.
+/// Records only whether `finish` was called.
 struct Finished(Arc<AtomicBool>);
 
 impl SnapshotWriter for Finished {
@@ -66,7 +66,7 @@ fn a_truncated_snapshot_offer_is_counted() {
     assert_eq!(world.server.peers.stats().malformed, 0);
 }
 
-/// What a member says where a snapshot's offer belongs.
+/// A member sends other bytes in place of a snapshot offer.
 #[test]
 fn a_malformed_snapshot_offer_closes_the_peer_connection() {
     let offer = frame(SNAPSHOT_OFFER, &[&100_u64.to_le_bytes()[..], b"index 7"].concat());

@@ -1,4 +1,4 @@
-//! What a directory's listing shows of tables, merges and unlinks.
+//! Infers written, merged and unlinked tables from directory listings.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};

@@ -19,7 +19,7 @@ const RUNS: [(usize, u64); 4] = [(250, 15), (150, 30), (100, 85), (200, 15)];
 /// A table stores a longer value apart from its key.
 const INLINE_VALUE_MAX: u64 = 2048;
 
-/// What happened in one recording.
+/// The events of one recording.
 #[derive(Debug)]
 pub(super) struct Recording {
     pub(super) history: History,

@@ -34,7 +34,7 @@ const NEAR: u64 = 16;
 /// The map's directory on the device.
 const MAP: &str = "map";
 
-/// What is asked for.
+/// The arguments of `tables`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Asked {
     /// The file system
@@ -54,7 +54,7 @@ pub(crate) struct Asked {
     keep: PathBuf,
 }
 
-/// What a cut is checked against.
+/// The expected state against which a cut is checked.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Ledger {
     memory: u64,

@@ -1,4 +1,4 @@
-//! Calls on the map, from a node in this process and from outside, and what they return.
+//! Calls on the map, in-process and remote, and their results.
 
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -1,4 +1,4 @@
-//! The command: its flags, its exit codes, and the fields of its JSON. Words for people may change.
+//! The command: its flags, its exit codes, and the fields of its JSON. Human-readable text may change.
 
 use std::process::Output;
 
@@ -73,7 +73,7 @@ const ALONE: Kind = Kind {
     ],
 };
 
-/// What a command is asked, how it ends, and the fields that its object has, with those of the first element of each list.
+/// A command's arguments, its exit code, and the fields of its JSON object, including those of the first element of each list.
 const CALLS: &[(&str, i32, &str)] = &[
     ("put key value", 0, "version"),
     ("append key more", 0, "version"),

@@ -1,4 +1,4 @@
-//! How things end badly: each variant with its fields, and what an application decides by them.
+//! Errors: each variant with its fields, and the decisions that an application bases on them.
 
 use std::error::Error as AnyError;
 use std::io;
@@ -12,7 +12,7 @@ fn an_error<E: AnyError + Send + Sync + 'static>(error: E) -> Box<dyn AnyError +
     error.into()
 }
 
-/// Whether the write may have happened: what the README says of each.
+/// Whether the write may have happened, according to the README.
 fn may_have_happened(error: &Error) -> bool {
     match error {
         Error::Unknown(_) | Error::SessionExpired => true,

@@ -1,8 +1,8 @@
-//! A program written for commit 095f30b's public face. It uses everything that is documented there, and so keeps it: what
-//! is built is built with all its fields, and what can be matched in full is matched without `_`, so that a new field, a
-//! new variant or another type does not compile here, as it would not in an application.
+//! A program written for the public API of commit 095f30b. It uses every documented item. Structs are built with all their
+//! fields, and exhaustive enums are matched without `_`, so a new field, a new variant or a changed type fails to compile here,
+//! as it would in an application.
 //!
-//! Nothing here may be changed for a change elsewhere: that would break applications too. What is new has its tests
+//! Never edit this code to follow a change elsewhere: that change would break applications too. New features have their tests
 //! elsewhere.
 
 mod calls;

@@ -207,7 +207,7 @@ impl ReplyHandler for Hearing {
 
 struct Pair {
     peers: [Peers; 2],
-    /// What the second one hears.
+    /// The events of the second peer.
     heard: mpsc::UnboundedReceiver<String>,
 }
 

@@ -1,4 +1,4 @@
-//! What a node and a clerk are told.
+//! The configuration of a node and of a client.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

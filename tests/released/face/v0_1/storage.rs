@@ -19,7 +19,7 @@ use raftmap::storage::{
     ReadError, Recovered, SealedSegment, Stats, StoreError, Summary, Synced, Wal, find, segment_bytes,
 };
 
-/// The host's, with every sync counted: an application's own, with what the traits ask for and no more.
+/// An application's own file system, with only the required trait methods. It wraps the host's, and counts syncs.
 #[derive(Clone, Default)]
 struct Counting {
     inner: OsFs,

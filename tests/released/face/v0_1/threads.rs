@@ -1,4 +1,4 @@
-//! What may be shared and sent between threads, copied, compared and printed.
+//! The marker and standard traits of the released types.
 
 use std::fmt::Debug;
 

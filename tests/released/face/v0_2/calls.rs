@@ -1,5 +1,5 @@
-//! What the calls that 0.2.0 added do, on a node in this process. Keys that the library lays out are part of that: clients of
-//! two builds share them.
+//! The behaviour of the calls that 0.2.0 added, on a node in this process. That includes the library's key layout, which
+//! clients of two builds share.
 
 use std::net::SocketAddr;
 use std::path::Path;

@@ -90,7 +90,7 @@ const CLUSTER_CALLS: &[Call] = &[
          nodes.0.speaks# nodes.0.level# nodes.0.era=0 nodes.0.filled_bytes=null nodes.0.fill_bytes=null \
          nodes.0.waits_for=null nodes.0.forgot=null nodes.0.removed=[9] nodes.0.revoked.0$",
     ),
-    // The tab separates two words for the shell alone.
+    // The tab separates two arguments for the shell only.
     (
         "mapreduce run --map=cat;echo\t$RAFTMAP_FILE --reduce uniq --patience 1h --reducers 1 --out out --job count words.txt",
         0,

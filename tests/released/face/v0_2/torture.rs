@@ -15,7 +15,7 @@ const REPORT: &str = "passed complete=true says_nothing seed=7 nodes=3 clients=2
     doubled=0 stale=0 findings recipes checks# checks_unknown# read_again# changed_later# audited# ledger_operations# \
     directories_verified# problems";
 
-/// What 0.3.0 added.
+/// The fields that 0.3.0 added.
 const REPORT_0_3: &str = "bootstrap=peers cluster_id$ slips write_batches_min";
 
 const TALLY: &str = "next_seed=8 runs=1 passed# seconds# cycles# processes_killed# faults operations# acknowledged# \

@@ -1,4 +1,4 @@
-//! What the calls that 0.3.0 added do, on a node in this process.
+//! The behaviour of the calls that 0.3.0 added, on a node in this process.
 
 use std::time::Duration;
 

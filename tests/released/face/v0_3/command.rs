@@ -67,7 +67,7 @@ const CALLS: &[Call] = &[
     ("put last value", 0, ""),
     ("transact clear.jsonl", 0, "done=true"),
     ("get last", 1, "found=false"),
-    // The tab separates two words for the shell alone.
+    // The tab separates two arguments for the shell only.
     (
         "mapreduce run --map=echo\t$RAFTMAP_PART/$RAFTMAP_PARTS --reduce cat --task-timeout 1h --reducers 1 --out out words.txt",
         0,

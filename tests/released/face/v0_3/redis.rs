@@ -5,7 +5,7 @@ use super::resp::play;
 
 const FLAGS: &[&str] = &["--redis-prefix", "zero/,one/", "--redis-advertise", "localhost:7005"];
 
-/// As `resp::play` reads it. Words are split at spaces, so the Lua has none.
+/// As `resp::play_redis_script` reads it. Arguments are split at spaces, so the Lua has none.
 const SCRIPT: &str = "
     SET a 1.5 EXAT 7258118400 -> +OK
     INCRBYFLOAT a 0.25 -> 1.75

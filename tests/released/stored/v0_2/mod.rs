@@ -1,5 +1,5 @@
-//! What 0.2.0 stored, opened by this build: the members' data directories, the backup and the export. `make.rs` says what is in
-//! them, and `shape` checks that. TTLs count log time, so the age of the fixture does not matter.
+//! The files of 0.2.0, opened by this build: the members' data directories, the backup and the export. `make.rs` defines their
+//! contents, and `shape` checks them. TTLs count log time, so the age of the fixture does not matter.
 
 mod shape;
 

@@ -1,4 +1,4 @@
-//! What 0.3.0 stored, opened by this build: the members' data directories, the backup, the export and the private map.
+//! The files of 0.3.0, opened by this build: the members' data directories, the backup, the export and the private map.
 //! `make.rs` says what is in them, and `shape` checks that.
 
 mod shape;

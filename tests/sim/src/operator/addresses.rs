@@ -24,20 +24,20 @@ use crate::dice::Dice;
 use crate::setup::{Setup, address, place};
 use crate::world::World;
 
-/// A replica has heard of a connection by then.
+/// A replica has processed a new connection within this time.
 const HEARS_WITHIN: Duration = Duration::from_millis(200);
 
-/// What the world knows of addresses.
+/// The world's record of wrong addresses.
 #[derive(Debug, Default)]
 pub(super) struct Addresses {
-    /// Bits of the places whose nodes redirect as version 0.3.0 does: to whatever the leader advertises.
+    /// A bit for each node that redirects as version 0.3.0 does: to the leader's advertised address, unchecked.
     trusting: u64,
     /// `init` is of version 0.3.0, and does not look at `--advertise`.
     is_init_trusting: bool,
     /// Some `--peers` has wrong addresses, which the first configuration may take.
     has_wrong_peers: bool,
-    /// Nodes that have recorded a wrong address as the sole member. While nobody answers there or at the next wrong one, such a
-    /// node looks like one that has moved behind NAT.
+    /// Nodes that have recorded a wrong address as the sole member. While no node answers there or at the next wrong address,
+    /// such a node is indistinguishable from one that has moved behind NAT.
     recorded_alone: BTreeSet<NodeId>,
     /// When each connection between members was first seen, by its number.
     connections: BTreeMap<u64, Duration>,
@@ -229,7 +229,7 @@ impl World {
         );
     }
 
-    /// Restarts the clients once, and says whether one of them still waits for its first answer.
+    /// Restarts the clients once, and describes a client that still waits for its first response.
     pub(super) fn unserved_client(&mut self, must_serve: bool) -> Option<String> {
         if !self.has_wrong_addresses() || !must_serve {
             return None;

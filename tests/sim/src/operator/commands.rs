@@ -1,4 +1,4 @@
-//! What the operator types: `init`, `restore`, and a script that replaces one disk after another.
+//! The operator's commands: `init`, `restore`, and a script that replaces one disk after another.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,12 +16,12 @@ use crate::members::By;
 use crate::setup::address;
 use crate::world::{Event, World};
 
-/// Between two looks of `init`, and two questions of the script.
+/// Between two polls of `init` or of the script.
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long the script goes on.
 const SCRIPT_LASTS: Duration = Duration::from_secs(15);
 
-/// The list of one `init`, and when it looked at the nodes.
+/// The machines of one `init`, and when it inspected them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Init {
     pub(super) places: Vec<usize>,
@@ -39,7 +39,7 @@ pub enum Command {
     Requested(usize, Init),
     /// The script asks for `tolerates`.
     Poll { until: Duration },
-    /// The script has asked, when so many voters of this leader had a directory.
+    /// The script has sent its request, when the `existing` incarnations had a directory.
     Polled { until: Duration, leader: usize, existing: Vec<raftmap::raft::Incarnation> },
     /// The ending has asked a leader to commit something.
     Probe(usize),

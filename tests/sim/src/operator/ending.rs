@@ -1,5 +1,6 @@
-//! Liveness where an operator was at work. The mistakes stay as they are: strays and copies go on running. Each cluster that has
-//! a connected quorum of sound members must serve. Then all machines are emptied, and their command lines must begin a cluster.
+//! Liveness in worlds with an operator. The mistakes are not undone: stray nodes and copies keep running. Each cluster with a
+//! connected quorum of healthy members must serve. Then all machines are wiped, and their command lines must bootstrap a
+//! cluster.
 
 use std::time::Duration;
 
@@ -13,9 +14,9 @@ use crate::members::By;
 use crate::setup::address;
 use crate::world::{Event, World};
 
-/// How often the clusters are looked at.
+/// How often the clusters are checked.
 const LOOK: Duration = Duration::from_millis(500);
-/// What is under way when the mistakes end has had its effect by then.
+/// Operations in flight when the mistakes end have taken effect within this time.
 const SETTLES: Duration = Duration::from_secs(3);
 /// By then a cluster that must serve does. A copy that a voter refuses stands back for 20 s.
 const TIMEOUT: Duration = Duration::from_secs(60);

@@ -5,10 +5,10 @@
 //! - No client goes from one cluster to another without being told.
 //! - No node bootstraps that has heard of a log, and `init` begins no cluster beside one that is left.
 //!
-//! One schedule excuses a cluster from the first two, and the world records it itself: a data directory that lacks what its disk
-//! id has promised takes part, and the others have not all answered its startup check. That covers a directory that was rolled
-//! back, a copy while each side has a quorum, and an emptied initial member at level 1 that meets nobody who knew it. Even then
-//! a node must not follow a leader that lacks its commit mark.
+//! One schedule exempts a cluster from the first two rules, and the world detects it itself: a data directory that lacks state
+//! which its disk id has acknowledged takes part, and not all others have answered its startup check. That covers a directory
+//! that was rolled back, a copy while each side has a quorum, and a wiped initial member at cluster version 1 that meets no
+//! member that knew it. Even then, a node must not follow a leader that lacks its commit mark.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -27,7 +27,7 @@ use crate::history::{self, Call, End};
 use crate::shadow::Mark;
 use crate::world::World;
 
-/// What the world knows of one data directory. It travels with the directory, and a copy has a copy of it.
+/// The world's record of one data directory. It moves and is copied with the directory.
 #[derive(Clone, Debug, Default)]
 pub struct Volume {
     /// The first cluster id that its node has had.
@@ -98,7 +98,7 @@ pub struct Ledger {
     responses: BTreeMap<(u64, u64), Option<ClusterUuid>>,
     /// Which cluster answered each call of the history.
     answered_by: BTreeMap<usize, ClusterUuid>,
-    /// Which cluster answered each client in each life, between two changes of which it was told.
+    /// The cluster that answered each client process, between two reported cluster changes.
     clients: BTreeMap<(usize, u64, u64), ClusterUuid>,
     /// The cluster of the response that a client is reading.
     reading: Option<ClusterUuid>,
@@ -234,7 +234,7 @@ impl World {
         self.must(checked);
     }
 
-    /// A node says this to the node in place `to`.
+    /// A node sends this message to the node with index `to`.
     pub fn note_message(&mut self, at: usize, to: usize, outbound: &Outbound) {
         let body = &outbound.message.body;
         let counts = match body {
@@ -441,7 +441,7 @@ impl World {
         self.ledger.reading = self.ledger.responses.remove(&(connection, response.id)).flatten();
     }
 
-    /// The call at this place of the history has ended.
+    /// The call at this index of the history has ended.
     pub fn note_ending(&mut self, at: usize, number: usize) {
         let is_answered = !matches!(self.history[number].end, End::Unknown | End::NotDone);
         let Some(id) = self.ledger.reading.filter(|_| is_answered) else { return };
@@ -455,7 +455,7 @@ impl World {
         }
     }
 
-    /// What the clients of each cluster saw can be true. A restored cluster begins with what its parent had, and is left out.
+    /// Each cluster's history is linearizable. A restored cluster begins with its parent's state, and is skipped.
     pub fn judge_clusters(&mut self) {
         let judged =
             self.ledger.clusters.iter().filter(|(_, cluster)| !cluster.is_excused && !cluster.is_restored);

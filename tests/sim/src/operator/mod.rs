@@ -1,7 +1,7 @@
 //! Worlds with an operator who makes mistakes: volumes are lost, hidden, rolled back, cloned and mixed up, command lines are
 //! edited, machines move, `init` and `restore` are run at the wrong time. Crashes, pauses and partitions go on meanwhile.
 //!
-//! Several clusters may exist in such a world, so the watch, which knows one log, is off. The ledger takes its place.
+//! Several clusters may exist in such a world, so the invariant checker, which assumes one log, is off. The ledger replaces it.
 //!
 //! | file       | its job                                                          |
 //! |------------|------------------------------------------------------------------|
@@ -36,7 +36,7 @@ use crate::setup::{Faults, Load, Setup, Speaks};
 /// How the members' command lines begin a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Layout {
-    /// All have `--join` with all addresses, and somebody runs `init`.
+    /// All have `--join` with all addresses, and the operator runs `init`.
     Init,
     /// All have `--peers`.
     Peers,
@@ -44,7 +44,7 @@ pub enum Layout {
     Grown,
 }
 
-/// What a seed draws of its operator.
+/// The operator's behaviour, as drawn from the seed.
 #[derive(Clone, Debug)]
 pub struct Operator {
     pub layout: Layout,
@@ -52,11 +52,11 @@ pub struct Operator {
     pub slips: Vec<Slip>,
     /// Machines that are started together come up within this time of each other.
     pub skew: Duration,
-    /// Machines from this place on are started late at the beginning.
+    /// Machines from this index on start late at the beginning.
     pub late_from: usize,
 }
 
-/// What the operator does next.
+/// The operator's next action.
 #[derive(Clone, Debug)]
 pub enum Step {
     /// The machine gets back a volume from the shelf.
@@ -65,9 +65,9 @@ pub enum Step {
     EndOutage { at: usize, behind: Vec<usize> },
     /// The script takes this machine's disk, and asks that leader again.
     Replace { at: usize, leader: usize },
-    /// A command goes on.
+    /// The next step of a command.
     Command(Command),
-    /// Looks whether the clusters that must serve do.
+    /// Checks that every cluster that must serve does.
     Look,
 }
 
@@ -82,7 +82,7 @@ impl Setup {
         let slips = kinds.take(dice.between(1, 4) as usize).collect();
         let (skew, late_from) =
             (millis(dice.pick(&[10, 500, 3_000, 8_000])), dice.between(1, nodes as u64 + 1) as usize);
-        // A lost disk keeps its place for 20 times the longest election timeout.
+        // A lost disk stays in the configuration for 20 times the longest election timeout.
         let election_min = dice.pick(&[100, 150, 250]);
         setup.timing = Timing {
             heartbeat: millis(election_min / 4),
@@ -98,7 +98,7 @@ impl Setup {
         setup.third_from = if Self::draw_third_from(seed) == 0 { 0 } else { u64::MAX };
         setup.fourth_from = 0;
         (setup.limits.sessions, setup.limits.session_ttl_ms) = (1_024, 3_600_000);
-        // What is slow to catch up is the business of other worlds.
+        // Other worlds test slow catch-up.
         setup.sizes = raftmap::node::start::open::Sizes {
             log: setup.sizes.log,
             ..raftmap::node::start::open::Sizes::new(setup.max_raft_state, setup.sizes.log.payload_max)

@@ -27,7 +27,7 @@ use crate::shadow::Shadow;
 use crate::tables::{files_and_tables, names};
 use crate::world::World;
 
-/// Siblings that have dialled each other have settled which one goes on by then.
+/// Siblings that have dialled each other have decided within this time which one continues.
 const SETTLED_WITHIN: Duration = Duration::from_secs(4);
 /// The longest time between two dials of an address that answers.
 const PAUSE_MAX: Duration = Duration::from_millis(1_500);
@@ -38,7 +38,7 @@ const SOURCE: &str = "/left";
 #[derive(Clone)]
 pub struct Source(ModelFs, PathBuf);
 
-/// Whom one run of a node has met.
+/// The handshakes that one process has seen.
 #[derive(Debug, Default)]
 pub(super) struct Met {
     /// The machines whose handshakes it has read.
@@ -67,7 +67,7 @@ impl Setup {
     }
 }
 
-/// What the operator does.
+/// The operator's actions.
 impl World {
     /// A backup of the map of a running node.
     pub fn backup_of(&mut self, at: usize) -> Option<Source> {
@@ -174,7 +174,7 @@ impl World {
     }
 }
 
-/// What must hold.
+/// The invariants.
 impl World {
     /// The node at `at` has read the handshake of the node at `other`.
     pub(super) fn note_met(&mut self, at: usize, other: usize, has_dialled: bool) {

@@ -1,5 +1,5 @@
-//! What the operator does to machines and volumes. A machine is a place with an address; a volume may come to any machine of its
-//! node id.
+//! The operator's mistakes with machines and volumes. A machine has a fixed index and address. A volume may be mounted on any
+//! machine with its node id.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -65,7 +65,7 @@ pub enum Slip {
 }
 
 impl Slip {
-    /// What every operator may draw. [`Setup::with_restores`](crate::setup::Setup::with_restores) adds the others.
+    /// The mistakes that every operator may draw. [`Setup::with_restores`](crate::setup::Setup::with_restores) adds the others.
     pub const ALL: [Self; 16] = [
         Self::Empty,
         Self::Hide,
@@ -86,7 +86,7 @@ impl Slip {
     ];
 }
 
-/// What a command line says of the other members.
+/// How a command line names the other members.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Line {
     Peers,
@@ -163,7 +163,7 @@ impl World {
         }
     }
 
-    /// Somebody takes snapshots of the volumes, now and then.
+    /// Takes snapshots of some volumes, for a later rollback or clone.
     pub fn keep_snapshots(&mut self) {
         for at in self.homes() {
             let node = &mut self.nodes[at];
@@ -224,7 +224,7 @@ impl World {
         self.mount(at, disk, Volume::default());
     }
 
-    /// The volume goes onto the shelf, and the machine gets an empty one. Returns its place there.
+    /// Unmounts the volume and keeps it, and gives the machine an empty one. Returns the index of the kept volume.
     pub(super) fn shelve(&mut self, at: usize) -> usize {
         let node = &self.nodes[at];
         self.ledger.shelf.push(Some((node.id(), node.disk.kill(), node.volume.clone())));

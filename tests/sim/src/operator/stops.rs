@@ -1,5 +1,5 @@
-//! Which node must stop, and which must not. The world decides that by what it knows of each data directory, and not by what
-//! the nodes say in their handshakes.
+//! Which node must stop, and which must not. The world decides from its own record of each data directory, and not from the
+//! nodes' handshakes.
 
 use std::time::Duration;
 
@@ -21,15 +21,15 @@ const FENCED_WITHIN: Duration = Duration::from_secs(1);
 /// For so long a process stands back after a voter has refused it, at least.
 const STANDS_BACK: Duration = Duration::from_secs(10);
 
-/// What the world knows of one run of a node.
+/// The world's expectations of one process.
 #[derive(Debug, Default)]
 pub struct Run {
     /// The entry that `COMMIT` named at its start.
     pub(super) marked: Option<(Index, Mark)>,
     pub(super) has_bootstrapped_alone: bool,
-    /// It has met somebody who proves that it must be fenced, at this time.
+    /// It has met a peer that proves that it must be fenced, at this time.
     must_be_fenced: Option<(&'static str, Duration)>,
-    /// It has met somebody for whom it may be.
+    /// It has met a peer for which it may be fenced.
     may_be_fenced: bool,
     /// The term in which it first met its cluster's successor.
     met_successor_in: Option<Term>,
@@ -42,7 +42,7 @@ pub struct Run {
 /// A voter has refused a copy, because it is connected to the original.
 #[derive(Clone, Copy, Debug)]
 struct RefusedCopy {
-    /// The voter's place.
+    /// The voter's index.
     voter: usize,
     /// The number of its connection to the original.
     connection: u64,
@@ -207,7 +207,7 @@ impl World {
         else {
             return;
         };
-        // What waited for the disk may still leave.
+        // Messages that waited for the disk may still be sent.
         let stands =
             self.connection_number(voter, node.id()) == Some(connection) && self.now < when + STANDS_BACK;
         let is_new = matches!(body, Body::HeartbeatReply { .. }) && self.now > when + FENCED_WITHIN;
