@@ -48,7 +48,7 @@ mod tests {
     fn bug_numbers_are_consecutive() {
         let numbers: Vec<u32> =
             bugs().map(|bugs| bugs.iter().map(|bug| bug.number).collect()).unwrap_or_default();
-        assert_eq!(numbers, (1..=128).collect::<Vec<u32>>());
+        assert_eq!(numbers, (1..=131).collect::<Vec<u32>>());
     }
 
     #[test]
