@@ -1,6 +1,7 @@
 """What `compare` and `scale` share: three nodes on loopback, and their figures on the page."""
 
 import json, os, socket, statistics, subprocess, time
+from typing import Any
 
 HERE = os.path.dirname(os.path.realpath(__file__))
 DOCS = os.path.join(HERE, "..", "docs")
@@ -39,7 +40,7 @@ class Cluster(Processes):
     IDS = (1, 2, 3)
     SERVERS = ",".join(f"127.0.0.1:{PORT + id}" for id in IDS)
 
-    def __init__(self, binary, data, *flags):
+    def __init__(self, binary: Any, data: Any, *flags: Any) -> None:
         self.binary, self.data, self.flags, self.nodes = binary, data, flags, {}
 
     def __enter__(self):
@@ -49,11 +50,14 @@ class Cluster(Processes):
         time.sleep(1)
         return self
 
+    def listener_flags(self, id):
+        return "--redis", f"127.0.0.1:{PORT + 100 + id}"
+
     def serve(self, id):
-        peers = ",".join(f"{id}=127.0.0.1:{PORT + id}" for id in self.IDS)
+        addresses = dict(zip(self.IDS, self.SERVERS.split(",")))
+        peers = ",".join(f"{id}={address}" for id, address in addresses.items())
         self.nodes[id] = self.start(self.binary, "serve", "--id", id, "--dir", f"{self.data}/{id}", "--peers", peers,
-                                    "--listen", f"127.0.0.1:{PORT + id}", "--redis", f"127.0.0.1:{PORT + 100 + id}",
-                                    *self.flags)
+                                    "--listen", addresses[id], *self.listener_flags(id), *self.flags)
 
     def command(self, *words):
         return [self.binary, *words, "--json", "--servers", self.SERVERS]
@@ -61,7 +65,7 @@ class Cluster(Processes):
     def ask(self, *words):
         return lines(*self.command(*words))[-1]
 
-    def leader(self):
+    def leader(self) -> Any:
         """Waits until all members respond and one leads, and returns its id."""
         for _ in range(300):
             told = subprocess.run([str(word) for word in self.command("status")], capture_output=True, text=True).stdout
