@@ -277,7 +277,8 @@ fn unroutable_peer_addresses_are_refused_at_start_with_a_message() -> Result<(),
         "{refused}"
     );
     config.peers.insert(2, "0.0.0.0:7002".parse()?);
-    let refused = runtime.block_on(Node::start(config.clone())).expect_err("that is nobody's address");
+    let refused =
+        runtime.block_on(Node::start(config.clone())).expect_err("the unspecified address is not routable");
     assert!(refused.to_string().contains("node 2 at 0.0.0.0:7002 cannot be reached"), "{refused}");
     config.peers.clear();
     // Without a runtime around it, on whatever executor there is.

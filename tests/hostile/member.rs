@@ -108,7 +108,7 @@ impl Mad {
             self.log = Some(self.connection.accept_uni().await.ok()?);
         }
         let (_, payload) = read_frame(self.log.as_mut()?).await?;
-        Some(peer::decode(&payload.into()).expect("a node says what can be read"))
+        Some(peer::decode(&payload.into()).expect("a node sends valid messages"))
     }
 
     /// Sends a frame on the stream of the log, which takes the largest. The node must end the connection with one of `reasons`.

@@ -50,7 +50,7 @@ impl Lab {
     #[track_caller]
     fn check_answers(&mut self) {
         let all = self.traffic();
-        assert!(all.replies <= all.requests, "answers nobody asked for: {all:?}");
+        assert!(all.replies <= all.requests, "more replies than requests: {all:?}");
     }
 
     /// Exactly these members hold the commands, at the expected position.
@@ -83,7 +83,7 @@ fn basic_agree_2b_three_members_commit_each_command() {
     each_seed("basic_agree_2b_three_members_commit_each_command", |seed| {
         let mut lab = Plan::new(seed, 3).start();
         for place in 1..=3 {
-            assert_eq!(lab.agreed_len(), place - 1, "agreed on before anybody asked");
+            assert_eq!(lab.agreed_len(), place - 1, "a command committed before it was submitted");
             assert_eq!(lab.agree(3), place);
         }
         assert_eq!(lab.agreed_len(), 3);
@@ -157,7 +157,7 @@ fn leader_failure_2b_commits_continue_without_one_leader_and_stop_without_two() 
         assert_eq!(
             lab.place_in_log(second, sequences[second]),
             Some(4),
-            "who was cut off still takes commands"
+            "an isolated leader still accepts commands"
         );
         lab.run(NEVER);
         for sequence in sequences {
@@ -247,7 +247,7 @@ fn rejoin_2b_a_rejoining_leader_discards_its_uncommitted_entries() {
         assert_eq!(
             lab.place_in_log(first, dropped[2]),
             Some(4),
-            "the old leader holds what nobody else will have"
+            "the old leader holds entries that will never commit"
         );
         lab.agree(2);
 

@@ -245,7 +245,7 @@ impl Lab {
             let front = longest.get(..length as usize);
             let there = front.and_then(|front| front.strip_suffix(&format!("{sequence};")));
             let there = there.is_some_and(|before| before.is_empty() || before.ends_with(';'));
-            assert!(there, "command {sequence} was said to make {length} bytes of {longest}");
+            assert!(there, "command {sequence} was reported to end at byte {length} of {longest}");
         }
     }
 

@@ -112,8 +112,12 @@ fn snapshots(plan: Plan, harm: Harm) {
     }
     assert!(lab.snapshots_taken() >= 3, "hardly anything was cut");
     match harm {
-        Harm::None => assert_eq!(lab.world.transfers_begun, 0, "nobody was behind, and a snapshot was sent"),
-        Harm::Disconnect | Harm::Crash => assert!(lab.snapshots_sent() > 0, "nobody was refilled"),
+        Harm::None => {
+            assert_eq!(lab.world.transfers_begun, 0, "a snapshot was sent although no member lagged")
+        }
+        Harm::Disconnect | Harm::Crash => {
+            assert!(lab.snapshots_sent() > 0, "no member caught up by snapshot")
+        }
     }
     lab.finish();
 }

@@ -29,7 +29,7 @@ fn re_election_2a_a_disconnected_leader_is_replaced_if_a_majority_remains() {
         let term = lab.status(second).expect("runs").term;
 
         lab.connect(first);
-        assert_eq!(lab.one_leader(), second, "one who comes back disturbs nobody");
+        assert_eq!(lab.one_leader(), second, "a returning member must not depose the leader");
         assert_eq!(lab.status(second).expect("runs").term, term);
 
         let alone = lab.next(second, 2);

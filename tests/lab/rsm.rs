@@ -123,7 +123,7 @@ impl Lab {
         waiting.extend(self.submit(leader, 50, &no_op()));
         self.stop_all();
         let told: Vec<Told> = waiting.iter().map(|ticket| self.told(*ticket)).collect();
-        assert!(!told.contains(&Told::Nothing), "somebody waits for ever: {told:?}");
+        assert!(!told.contains(&Told::Nothing), "a request got no response: {told:?}");
         assert!(told.contains(&Told::Lost), "nothing was on its way: {told:?}");
         waiting
     }
@@ -188,7 +188,7 @@ fn leader_partition_4a_a_leader_without_a_majority_applies_no_command() {
         lab.run(millis(20));
         for (ticket, place) in asked.iter().zip(2..) {
             let found = lab.place_in_log(leader, ticket.sequence);
-            assert_eq!(found, Some(place), "taken by a leader that nobody hears");
+            assert_eq!(found, Some(place), "accepted by an isolated leader");
         }
         lab.run(ELECTION);
         for ticket in &asked {

@@ -142,7 +142,7 @@ impl Workload {
             assert!(run.lab.mark("a write came twice and was answered from its session") > 0);
         }
         let checks = run.lab.finish();
-        assert!(checks.ordered > 0 || !self.random_keys, "no key showed the order of what was written to it");
+        assert!(checks.ordered > 0 || !self.random_keys, "no key showed the order of its writes");
     }
 }
 
@@ -241,7 +241,10 @@ impl Run {
     fn last_calls(&mut self) {
         let until = self.lab.world.now + LAST_CALL;
         while let Some(at) = self.users.iter().position(|user| user.call.is_some()) {
-            assert!(self.lab.world.step(until), "client {at} still waits, {LAST_CALL:?} after the last harm");
+            assert!(
+                self.lab.world.step(until),
+                "client {at} still waits, {LAST_CALL:?} after the last fault"
+            );
             self.ended();
         }
     }
@@ -328,7 +331,7 @@ impl Run {
                 assert!(bytes <= 8 * bound, "{bytes} bytes of Raft state, bound {bound}");
                 assert!(self.lab.snapshot_bytes() > 0, "nothing was cut");
             }
-            None => assert_eq!(self.lab.snapshot_bytes(), 0, "a snapshot, and nobody asked for any"),
+            None => assert_eq!(self.lab.snapshot_bytes(), 0, "a snapshot was taken without a log bound"),
         }
     }
 }

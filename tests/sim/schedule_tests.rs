@@ -82,7 +82,7 @@ fn a_dead_leader_is_replaced_within_two_election_timeouts() {
         world.crash(leader, Crash::Kill);
         let died = world.now;
         while world.leader().is_none() {
-            assert!(world.step(died + Duration::from_secs(10)), "seed {seed}: nobody leads");
+            assert!(world.step(died + Duration::from_secs(10)), "seed {seed}: there is no leader");
         }
         let (took, most) = (world.now - died, world.setup.timing.election_max * 2);
         assert!(took <= most, "seed {seed}: {took:?}, two election timeouts are {most:?}");
@@ -237,7 +237,7 @@ fn delays_below_the_election_timeout_do_not_depose_the_leader() {
             world.links.become_like(net.clone());
             run(&mut world, Duration::from_secs(second));
         }
-        assert_eq!(world.watch.max_term, first, "seed {seed}: somebody was elected");
+        assert_eq!(world.watch.max_term, first, "seed {seed}: an election happened");
         assert!(world.done >= done + 50, "seed {seed}: {} calls", world.done - done);
     }
 }
@@ -534,7 +534,7 @@ fn a_crash_looping_follower_does_not_depose_the_leader() {
             assert_eq!(terms(&world), first, "seed {seed}: another term");
         }
         let during = world.done - begin - before;
-        assert_eq!(world.nodes[victim].lives, DEATHS + 1, "seed {seed}: lives");
+        assert_eq!(world.nodes[victim].lives, DEATHS + 1, "seed {seed}: starts");
         assert_eq!(world.leader(), Some(leader), "seed {seed}: it leads no more");
         assert!(
             before >= 300 && during >= before * 9 / 10,
@@ -556,9 +556,9 @@ fn a_leader_that_receives_no_messages_steps_down_without_an_election_storm() {
         let others = [1, 2].map(|steps| (leader + steps) % 3);
         world.links.cut_only(others.map(|at| (NetEnd::Node(at), NetEnd::Node(leader))).into());
         run(&mut world, Duration::from_secs(3) + soon);
-        assert_ne!(raft(&world, leader).role, RoleKind::Leader, "seed {seed}: it hears nobody and leads");
+        assert_ne!(raft(&world, leader).role, RoleKind::Leader, "seed {seed}: the deaf node still leads");
         let next = world.leader();
-        assert!(next.is_some(), "seed {seed}: nobody else leads");
+        assert!(next.is_some(), "seed {seed}: no other node leads");
         let (second, done) = (world.watch.max_term, world.done);
         assert!(second.0 <= first.0 + 2, "seed {seed}: term {second} after {first}");
         run(&mut world, Duration::from_secs(23));
@@ -700,7 +700,7 @@ fn a_late_startup_check_from_a_dead_process_is_not_mistaken_for_a_copied_directo
     inputs(&world);
     for (life, delivered) in [(dead, 0), (world.nodes[1].lives, 1)] {
         world.heard(1, life, disk, 0, &call);
-        assert_eq!(inputs(&world), delivered, "a call of life {life}");
+        assert_eq!(inputs(&world), delivered, "a call of process {life}");
     }
 }
 

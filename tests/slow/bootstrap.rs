@@ -50,7 +50,7 @@ async fn two_wiped_members_that_bootstrapped_again_are_fenced_by_the_third() {
     }
     cluster.acknowledges_nothing(&[(1, HasLog)], "1s").await;
     cluster.is_unharmed(1);
-    assert!(!cluster.log(1).contains("emptied"), "the only sound member is told to empty itself");
+    assert!(!cluster.log(1).contains("emptied"), "the only intact member is advised to wipe itself");
     assert_eq!(cluster.restored_keys(&cluster.node_dir(2)), ["new"]);
 
     cluster.stop_each(&[1]).await;

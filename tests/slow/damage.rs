@@ -104,5 +104,5 @@ async fn refused(cluster: &Cluster, id: u64, what: &str, file: &Path) {
     assert_eq!(json["path"].as_str(), file.to_str(), "{what}: {json}");
     assert!(json["sound"] == false && json["offset"].is_u64() && json.get("index").is_some(), "{json}");
     let words = found.stderr.lines().last().unwrap();
-    assert!(serve.stderr.contains(words), "{what}: the same words: {found:?} {serve:?}");
+    assert!(serve.stderr.contains(words), "{what}: the messages differ: {found:?} {serve:?}");
 }

@@ -23,7 +23,7 @@ fn frames_go_both_ways_in_order_and_by_class() {
     }
     assert!(two.peers.send(1, Class::Urgent, 255, &[]));
     assert_eq!(one.frame(), (2, Class::Urgent, 255, Bytes::new()));
-    assert!(!one.peers.send(9, Class::Urgent, KIND, &[]), "node 9 is nobody");
+    assert!(!one.peers.send(9, Class::Urgent, KIND, &[]), "node 9 is no peer");
     assert_eq!(one.peers.stats().dropped_unconnected, 1);
 }
 

@@ -142,13 +142,13 @@ fn the_list_of_coverage_marks_matches_the_marks_in_the_source() {
     let unlisted: BTreeSet<&str> = calls.filter(|name| !listed.contains(name)).collect();
     assert!(unlisted.is_empty(), "not in the list: {unlisted:?}");
     let unused: Vec<_> = listed.iter().filter(|name| !sources.contains(&format!("\"{name}\""))).collect();
-    assert!(unused.is_empty(), "nobody marks these: {unused:?}");
+    assert!(unused.is_empty(), "no code hits these marks: {unused:?}");
 }
 
 #[test]
 #[should_panic(expected = "is not in the list of marks")]
 fn an_unlisted_coverage_mark_panics() {
-    Trace::default().sometimes("nobody knows this");
+    Trace::default().sometimes("an unlisted mark");
 }
 
 fn tally() -> Tally {

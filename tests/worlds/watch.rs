@@ -104,7 +104,7 @@ fn the_checker_rejects_a_decreasing_term_and_a_changed_vote() {
         let batch = Batch { hard_state: Some(wrong), ..Batch::default() };
         assert!(node.shadow.submit(2, &batch).is_err(), "{wrong:?}");
     }
-    assert!(node.shadow.speaks(Term(3), NodeId(1)).is_err(), "over all lives");
+    assert!(node.shadow.speaks(Term(3), NodeId(1)).is_err(), "across restarts");
 }
 
 #[test]
@@ -237,10 +237,10 @@ fn a_disk_is_not_wiped_if_the_cluster_needs_its_vote_or_entries() {
     assert!(!may_be_emptied([(voted, 2), (voted, 1)]), "an entry would have one copy left");
     assert!(!may_be_emptied([(voted, 2), (state(2, None), 2)]), "a leader of term 2 could find a majority");
     assert!(!may_be_emptied([(voted, 2), (state(3, None), 2)]), "another could be elected in term 3");
-    assert!(may_be_emptied([(state(4, None), 2), (state(4, None), 2)]), "nobody asks about term 3 any more");
+    assert!(may_be_emptied([(state(4, None), 2), (state(4, None), 2)]), "term 3 is over on the others");
     let mut nodes = to_be_harmed([(voted, 1), (voted, 1)]);
     let emptied = Verdict::Less(Log::default());
-    assert!(permits(&nodes, 0, &[mark(1, 1, "a")], &emptied), "entry 2 is nobody else's");
+    assert!(permits(&nodes, 0, &[mark(1, 1, "a")], &emptied), "no other node has entry 2");
     let on_its_way = Batch { entries: vec![entry(2, 3, "b")], ..Batch::default() };
     assert_eq!(nodes[1].shadow.submit(2, &on_its_way), Ok(()));
     assert!(!permits(&nodes, 0, &[mark(1, 1, "a")], &emptied), "another counts on entry 2");
@@ -261,7 +261,7 @@ fn disk_damage_always_leaves_one_good_copy_of_each_committed_entry() {
     assert!(!may_be_damaged(&nodes), "node 3 lacks entry 2");
     assert!(copies_left(&nodes, &committed).is_err(), "by the disks, which are empty here");
     nodes[2].harm = Harm::Spoiled(ModelFs::new(0));
-    assert!(!permits(&nodes, 0, &[], &Verdict::Refused("damaged".into())), "nobody would be left");
+    assert!(!permits(&nodes, 0, &[], &Verdict::Refused("damaged".into())), "no good copy would be left");
 }
 
 /// Damage within the last sync may go undetected. Entries, terms and votes of earlier syncs have a later frame that proves
@@ -305,7 +305,7 @@ fn read(term: u64, index: u64, confirmed: &[(u64, u64)]) -> Result<(), String> {
 #[test]
 fn the_checker_rejects_a_read_without_a_heartbeat_round_after_its_request() {
     assert_eq!(read(3, 5, &[(3, 20)]), Ok(()));
-    assert!(read(3, 4, &[(3, 25)]).is_err(), "behind what was acknowledged");
+    assert!(read(3, 4, &[(3, 25)]).is_err(), "older than an acknowledged write");
     assert!(read(2, 5, &[(2, 25)]).is_err(), "deposed before it was asked");
     assert!(read(3, 5, &[(3, 19)]).is_err(), "a round from before");
     assert!(read(3, 5, &[(2, 25)]).is_err(), "a round of another term");

@@ -54,7 +54,7 @@ async fn concurrent_transactions_are_serializable() {
             i64::from(taken.await.unwrap())
         });
     }
-    assert_eq!(tasks.join_all().await.iter().sum::<i64>(), 4, "nobody sits on another one's seat");
+    assert_eq!(tasks.join_all().await.iter().sum::<i64>(), 4, "two holders share a permit");
     assert_eq!(map.scan(Scan::prefix("seats/")).await.unwrap().pairs.len(), 4);
 }
 
@@ -127,6 +127,6 @@ async fn transfer(t: &Attempt, from: &str, to: &str) -> Result<(), Error> {
     assert!(has + gets <= 300, "they belong to one state");
     t.put(from, (has - 1).to_string());
     t.put(to, (gets + 1).to_string());
-    assert_eq!(number(t.get(to).await?.as_ref()), gets + 1, "it sees what it has written");
+    assert_eq!(number(t.get(to).await?.as_ref()), gets + 1, "an attempt reads its own writes");
     Ok(())
 }

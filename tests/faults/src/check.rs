@@ -164,10 +164,10 @@ fn regressed(found: &Found, ledger: &Ledger, at: Moment) -> Vec<String> {
     let kept = found.recovered.snapshot.map_or(Position::ZERO, |kept| kept.position).index.0;
     let mut broken = Vec::new();
     if last < safe {
-        broken.push(format!("node {} said that entry {safe} was safe, and ends at {last}", found.node));
+        broken.push(format!("node {} reported entry {safe} as durable, and ends at {last}", found.node));
     }
     if kept < snapshot {
-        broken.push(format!("node {} said that snapshot {snapshot} was safe, and has {kept}", found.node));
+        broken.push(format!("node {} reported snapshot {snapshot} as durable, and has {kept}", found.node));
     }
     broken
 }

@@ -214,9 +214,7 @@ fn in_words(said: &str) -> Result<()> {
         true => Ok(()),
         false => {
             let last = said.lines().next_back().unwrap_or("nothing");
-            Err(Stop::Red(format!(
-                "it does not say that its file system is read-only; its last words: {last}"
-            )))
+            Err(Stop::Red(format!("the log does not mention the read-only file system; last line: {last}")))
         }
     }
 }

@@ -90,9 +90,9 @@ async fn comes_back(reading: Reading, place: &Path) -> Result<()> {
         // Whose disk is damaged may stop, if it says so.
         let in_words = ended == Ended::Code(STORAGE) && last.contains("cannot be read");
         if reading == Reading::Slow || *id != leader || !in_words {
-            return Err(Stop::Red(format!("member {id} ended with {ended:?}; its last words: {last}")));
+            return Err(Stop::Red(format!("member {id} ended with {ended:?}; last line: {last}")));
         }
-        println!("the leader stopped in words: {last}");
+        println!("the leader stopped with the message: {last}");
     }
     let (good, bad) = (work.acked - before.0, work.failed - before.1);
     let risen = self::term(&members).await? - term;

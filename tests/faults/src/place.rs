@@ -62,7 +62,7 @@ async fn serves(dir: &Path, prefix: &[&str]) -> Result<(Members, Work, Process)>
     if !work.write_some(&members.clerk(CALL)?, 40, &mut process, PATIENCE).await {
         let said = process.said()?;
         let last = said.lines().next_back().unwrap_or("nothing");
-        return Err(Stop::Red(format!("in {} it does not serve; its last words: {last}", dir.display())));
+        return Err(Stop::Red(format!("the member in {} does not serve; last line: {last}", dir.display())));
     }
     Ok((members, work, process))
 }
@@ -171,9 +171,7 @@ async fn file_size(place: &Path) -> Result<()> {
     let mut process = members.start(1, &prefix)?;
     let (ended, said) = (process.wait(PATIENCE), process.said()?);
     if ended != Some(Ended::Code(STORAGE)) || !said.contains("ulimit -f") {
-        return Err(Stop::Red(format!(
-            "without room for a segment it ended with {ended:?}, and said: {said}"
-        )));
+        return Err(Stop::Red(format!("without room for a segment it ended with {ended:?}: {said}")));
     }
     // Segments fit, snapshots do not for long.
     let (members, work, mut process) = serves(&place.join("tight"), &["prlimit", "--fsize=90000"]).await?;
@@ -192,7 +190,7 @@ async fn file_size(place: &Path) -> Result<()> {
     if let Some(ended) = process.ended() {
         return Err(Stop::Red(format!("it ended with {ended:?}")));
     }
-    println!("file size: refused in words; with room for segments alone it says that it is full");
+    println!("file size: refused with a message; with room only for segments it reports a full disk");
     Ok(())
 }
 

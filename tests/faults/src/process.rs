@@ -79,8 +79,8 @@ impl Members {
         if let Some(dir) = &self.identities {
             words.extend(["--identity".into(), dir.join(format!("node-{id}")).display().to_string()]);
         }
-        let said = tempfile::tempfile().or_broken("making a file for a member's words")?;
-        let stderr = said.try_clone().or_broken("making a file for a member's words")?;
+        let said = tempfile::tempfile().or_broken("creating a file for a member's stderr")?;
+        let stderr = said.try_clone().or_broken("creating a file for a member's stderr")?;
         let child = Command::new(&words[0])
             .args(&words[1..])
             .stdin(Stdio::piped())
@@ -116,7 +116,7 @@ impl Members {
                 leaders.insert(status.term, status.id.0);
             }
         }
-        leaders.pop_last().map(|(_, id)| id).ok_or(Stop::Broken("nobody leads".into()))
+        leaders.pop_last().map(|(_, id)| id).ok_or(Stop::Broken("there is no leader".into()))
     }
 }
 
@@ -179,10 +179,10 @@ impl Process {
 
     /// Its stderr so far.
     pub(crate) fn said(&self) -> Result<String> {
-        let length = self.said.metadata().or_broken("reading a member's words")?.len();
+        let length = self.said.metadata().or_broken("reading a member's stderr")?.len();
         let mut bytes = vec![0; usize::try_from(length).unwrap_or(usize::MAX)];
         // Where the member writes next is this file's position, too.
-        self.said.read_exact_at(&mut bytes, 0).or_broken("reading a member's words")?;
+        self.said.read_exact_at(&mut bytes, 0).or_broken("reading a member's stderr")?;
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 

@@ -110,7 +110,7 @@ async fn overload(cluster: &Cluster) -> Result<()> {
     let put = |clerk: Clerk| async move { clerk.put("flood", &VALUE[..]).await };
     let ended = vec![hasty; 10_000].into_iter().map(put).collect::<JoinSet<_>>().join_all().await;
     let busy = ended.iter().filter(|put| matches!(put, Err(Error::Busy { .. }))).count();
-    holds(busy > 0, format!("{busy} of 10000 calls at once were told that there is no room"))?;
+    holds(busy > 0, format!("{busy} of 10000 concurrent calls were refused as busy"))?;
     holds(
         during > before / 2.0 && after > before / 2.0 && failed == 0,
         format!(

@@ -245,7 +245,7 @@ fn rotated(members: &Members) -> Result<()> {
                 went_on = !path.ends_with(FIRST_SEGMENT);
             }
         });
-        let summary = summary.or_broken("verifying what the work left")?;
+        let summary = summary.or_broken("verifying the directory after the work")?;
         if !went_on || summary.snapshot.is_none() {
             return Err(Stop::Broken("the log never went on in another segment behind a snapshot".into()));
         }

@@ -44,7 +44,7 @@ pub(crate) fn save(root: &Path, target: &Path) -> Result<String, String> {
     let patch: String = changed.split_inclusive('\n').filter(|line| !line.starts_with("index ")).collect();
     fs::write(root.join(PATCH), patch).map_err(failed(Path::new(PATCH)))?;
     fs::remove_dir_all(&copy).map_err(failed(&copy))?;
-    Ok(format!("{PATCH} has what was changed"))
+    Ok(format!("{PATCH} now has the edits"))
 }
 
 /// Files keep their times, so that nothing is built again that has not changed.

@@ -263,7 +263,7 @@ impl World {
         }
         let leader = states.iter().find(|state| state.2 == RoleKind::Leader);
         let Some((leader, term, _, _, committed, _)) = leader.copied() else {
-            return Err(format!("nobody leads: {states:?}"));
+            return Err(format!("there is no leader: {states:?}"));
         };
         let alike = |state: &(NodeId, _, RoleKind, Option<NodeId>, _, _)| {
             (state.1, state.3, state.4, state.5) == (term, Some(leader), committed, committed)

@@ -9,7 +9,7 @@
     clippy::unwrap_used,
     clippy::expect_used,
     clippy::print_stdout,
-    reason = "all of this is a test: it says what is wrong by a panic, and nobody depends on it"
+    reason = "all of this is a test: it reports failures by a panic, and has no outside users"
 )]
 
 pub mod atlas;

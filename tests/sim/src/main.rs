@@ -41,7 +41,7 @@ fn main() -> ExitCode {
 }
 
 fn run(words: &[String]) -> Result<ExitCode, String> {
-    let (command, words) = words.split_first().ok_or("what shall be done?")?;
+    let (command, words) = words.split_first().ok_or("a subcommand is missing")?;
     let mut options = Options::new(words)?;
     match command.as_str() {
         "soak" => soak(options),

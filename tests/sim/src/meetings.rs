@@ -273,7 +273,7 @@ impl World {
         };
         let bytes = bytes.expect("a handshake has bytes");
         self.trace.bytes(&bytes);
-        let said = Handshake::decode(&bytes).expect("the simulated net harms nothing");
+        let said = Handshake::decode(&bytes).expect("the simulated network corrupts nothing");
         self.admission(at).expect("it runs").contact(self.nodes[of].id(), address(of), dialled, said)
     }
 
@@ -337,7 +337,7 @@ impl World {
         let bytes = note.encode().expect("a note has bytes");
         self.trace.bytes(&bytes);
         let link = self.meetings(to).links.get_mut(&own).expect("both ends stand");
-        link.notes.push_back(Note::decode(&bytes).expect("the simulated net harms nothing"));
+        link.notes.push_back(Note::decode(&bytes).expect("the simulated network corrupts nothing"));
         let number = link.number;
         let time = self.links.carry(End::Node(from), End::Node(to)).unwrap_or(LOOK_EVERY);
         self.after(time, Event::Note { to, from: own, number });

@@ -468,7 +468,7 @@ impl World {
         }
         let leader = self.leader().and_then(|at| self.nodes[at].life.as_ref());
         let Some(configuration) = leader.map(|life| life.replica.raft().configuration()) else {
-            return Err("nobody leads".into());
+            return Err("there is no leader".into());
         };
         if let Some(key) =
             self.admin_requests.revoked.iter().find(|key| !configuration.revoked.contains(*key))

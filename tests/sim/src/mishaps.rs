@@ -201,7 +201,7 @@ impl World {
         let node = &self.nodes[at];
         assert!(
             node.mishaps.is_suspect || !node.losses.is_empty(),
-            "node {} is sound, and said to be {why}",
+            "node {} is intact, and is reported as {why}",
             node.id()
         );
         self.admin_requests.story.push(format!("{:.2?} {} is {why}", self.now, address(at)));

@@ -100,7 +100,7 @@ impl Model {
     pub fn entry(&self, index: u64) -> &Applied {
         self.log
             .get(index as usize - 1)
-            .unwrap_or_else(|| panic!("entry {index} is told of, and not committed"))
+            .unwrap_or_else(|| panic!("entry {index} is in a response, and is not committed"))
     }
 
     pub fn get(&self, key: &[u8], index: u64) -> Option<&Versioned> {

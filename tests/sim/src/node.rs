@@ -459,7 +459,7 @@ impl Node {
         let (shadow, index) = (&self.shadow, found.last().next());
         assert!(
             shadow.may_miss(index) && shadow.may_forget(found.hard_state),
-            "{}: entry {index} or what is newer than {:?} is damaged, and nobody notices: {shadow:?}",
+            "{}: entry {index} or a hard state newer than {:?} is damaged, and recovery misses that: {shadow:?}",
             self.id(),
             found.hard_state
         );

@@ -78,7 +78,7 @@ impl World {
     /// Something that the node itself, or a test, puts into the inbox.
     pub fn push(&mut self, at: usize, input: Input) {
         let Some(life) = &self.nodes[at].life else { return };
-        life.inbox.push(Lane::Own, input).expect("it has no bound, and a life that is over has no inbox");
+        life.inbox.push(Lane::Own, input).expect("this lane has no bound, and the process is running");
         self.filled(at);
     }
 
@@ -241,7 +241,7 @@ impl World {
         // While it holds less, an acknowledgement from before its loss may arrive late and be retracted again.
         assert!(
             losses > 0 && (*named <= losses || behind),
-            "{peer} lost something {losses} times, and is said to show {shown} after {acknowledged}, {named} times"
+            "{peer} lost data {losses} times, and is reported at {shown} after {acknowledged}, {named} times"
         );
         self.trace.sometimes("a leader named a member that lost what it had acknowledged");
     }
@@ -408,8 +408,8 @@ impl World {
         if !self.has_met(to, from) {
             return;
         }
-        let message =
-            peer::decode(bytes).unwrap_or_else(|error| panic!("the simulated net harms nothing: {error}"));
+        let message = peer::decode(bytes)
+            .unwrap_or_else(|error| panic!("the simulated network corrupts nothing: {error}"));
         // No frame of a connection comes after the next one's hello. Calls alone rely on that: all else may be later.
         if matches!(message.body, Body::Call { .. }) && self.has_met_since(to, from, life) {
             return;

@@ -86,7 +86,7 @@ impl World {
             LeaderAnswer::NotGranted(AdminError::Retired { .. }) => {
                 let gone =
                     self.watch.configuration().is_none_or(|configuration| !configuration.names(incarnation));
-                assert!(gone, "{incarnation:?} is told that it is out, and has a seat");
+                assert!(gone, "{incarnation:?} is reported as removed, and is in the configuration");
                 self.trace.sometimes("a member that was replaced or removed was told so");
                 true
             }

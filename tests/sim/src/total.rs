@@ -100,7 +100,7 @@ impl World {
         match before {
             None => self.after(SILENT_FOR, Event::Silent(Some(self.done))),
             Some(done) => {
-                assert_eq!(done, self.done, "somebody answers, and no node runs");
+                assert_eq!(done, self.done, "a call was answered although no node runs");
                 self.trace.sometimes("every copy of a record was damaged and every node halted");
                 (self.halted, self.over) = (true, true);
             }

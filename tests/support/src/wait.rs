@@ -59,7 +59,10 @@ impl<'a> Wait<'a> {
     fn judge<O: Observation>(&self, observation: O) -> Option<O::Value> {
         let Self { what, caller, end } = self;
         let check = |seen: &String| {
-            assert!(Instant::now() < *end, "{caller}: waited {DEADLINE:?} in vain for {what}\n{seen}");
+            assert!(
+                Instant::now() < *end,
+                "{caller}: timed out after {DEADLINE:?} waiting for {what}\n{seen}"
+            );
         };
         observation.into_result().inspect_err(check).ok()
     }
