@@ -7,6 +7,7 @@ mod allocator;
 mod args;
 mod commands;
 mod exit;
+mod logging;
 mod random;
 mod terminal;
 #[cfg(test)]
@@ -18,30 +19,11 @@ use std::time::Duration;
 
 use clap::builder::{BoolishValueParser, Resettable};
 use clap::{ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
-use tracing_subscriber::filter::{LevelFilter, Targets};
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
 
-use self::commands::backup;
-use self::commands::bench;
-use self::commands::calls;
-use self::commands::cert;
-use self::commands::check;
-use self::commands::completions;
-use self::commands::export;
-use self::commands::import;
-use self::commands::init;
-use self::commands::lock;
-use self::commands::log;
-use self::commands::man;
-use self::commands::mapreduce;
-use self::commands::member;
-use self::commands::quota;
-use self::commands::restore;
-use self::commands::serve;
-use self::commands::status;
-use self::commands::transact;
-use self::commands::watch;
+use self::commands::{
+    backup, bench, calls, cert, check, completions, export, import, init, lock, log, man, mapreduce, member,
+    quota, restore, scan, serve, status, transact, watch,
+};
 use self::exit::{Code, Failure};
 use self::terminal::output::Style;
 use self::terminal::signals;
@@ -113,7 +95,7 @@ enum Command {
     /// Run a command while holding a lock
     Lock(lock::Args),
     /// Print the keys that begin with a prefix, with their values
-    Scan(calls::Scan),
+    Scan(scan::Args),
     /// Watch the keys with a prefix, and print each change
     Watch(watch::Args),
     /// Print all pairs as JSON lines, for `import`
@@ -205,7 +187,7 @@ pub(crate) fn main() -> ExitCode {
         allocator::restart_with_one_arena();
     }
     stderr::take_panics();
-    start_log(&cli.command);
+    logging::start_log(&cli.command);
     let style = if cli.json { Style::Json } else { Style::Human };
     let takes_stdout = matches!(&cli.command, Command::Backup(args) if args.takes_stdout());
     let outcome = match runtime() {
@@ -256,51 +238,4 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
         Command::Man(args) => man::run(&args, Cli::command(), style),
     };
     ended.map(Code::from)
-}
-
-/// Parses `RAFTMAP_LOG`. Rejects an unknown bare word: `Targets` would take it for a module name and disable all other logging.
-fn log_targets(asked: &str) -> Result<Targets, String> {
-    let directive = |text: &str| {
-        let (module, level) =
-            text.rsplit_once('=').map_or((None, text), |(module, level)| (Some(module), level));
-        let level = match level.trim().to_lowercase().as_str() {
-            "warning" => "warn".into(),
-            "err" | "fatal" | "critical" => "error".into(),
-            "notice" => "info".into(),
-            level => level.to_owned(),
-        };
-        match module {
-            Some(module) => Ok(format!("{}={level}", module.trim())),
-            None if level.parse::<LevelFilter>().is_ok() => Ok(level),
-            None if ["raftmap", "quinn", "rustls"].iter().any(|name| level.starts_with(name)) => Ok(level),
-            None => Err(format!("`{}` is not a log level", text.trim())),
-        }
-    };
-    let directives = asked.split(',').filter(|text| !text.trim().is_empty()).map(directive);
-    directives.collect::<Result<Vec<_>, _>>()?.join(",").parse().map_err(|error| format!("{error}"))
-}
-
-/// Sets up logging. The default level is `info` for `serve` and `warn` for the other commands.
-fn start_log(command: &Command) {
-    let usual = Targets::new().with_default(match command {
-        Command::Serve(_) => LevelFilter::INFO,
-        // The embedded nodes start on empty data directories, and start and stop one by one: each would warn about that.
-        Command::Bench(args) if args.embedded => LevelFilter::ERROR,
-        _ => LevelFilter::WARN,
-    });
-    let asked = std::env::var("RAFTMAP_LOG").ok().filter(|asked| !asked.trim().is_empty());
-    let targets = asked.as_deref().map_or_else(|| Ok(usual.clone()), log_targets);
-    let failed = targets.as_ref().err().cloned();
-    let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::Lines).with_ansi(false);
-    let (registry, targets) = (tracing_subscriber::registry(), targets.unwrap_or(usual));
-    if matches!(command, Command::Serve(args) if args.log_format == serve::LogFormat::Json) {
-        let targets = targets.with_target(stderr::NOTES, LevelFilter::INFO);
-        registry.with(layer.json().flatten_event(true)).with(targets).init();
-        stderr::use_json();
-    } else {
-        registry.with(layer).with(targets).init();
-    }
-    if let Some(error) = failed {
-        tracing::warn!(%error, asked, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
-    }
 }

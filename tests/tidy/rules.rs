@@ -374,7 +374,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/mapreduce",
             "src/clerk/clock.rs",
             "src/cli/commands/lock/job.rs",
-            "src/cli/commands/serve.rs",
+            "src/cli/commands/serve/mod.rs",
             "src/cli/terminal/signals.rs",
             "src/cli/allocator.rs",
             "src/node/start/address_space.rs",

@@ -1,6 +1,7 @@
 //! Parsers and defaults for arguments that several subcommands share.
 
 pub(super) mod address;
+pub(super) mod cluster;
 pub(super) mod commas;
 pub(super) mod duration;
 pub(super) mod files;

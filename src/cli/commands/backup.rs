@@ -6,7 +6,7 @@ use raftmap::backup::{self, Backup, BackupError};
 use raftmap::errors::SourceError;
 use serde_json::json;
 
-use super::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::args::size;
 use crate::cli::args::spool::{Spool, is_pipe, source};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};

@@ -1,141 +1,22 @@
-//! Single calls on the map: `put`, `append`, `add`, `touch`, `get`, `delete`, `cas`, `scan`.
+//! Single calls on the map: `put`, `append`, `add`, `touch`, `get`, `delete`, `cas`.
 
 use std::ffi::OsString;
 use std::io::Read;
-use std::net::SocketAddr;
 use std::os::unix::ffi::OsStringExt;
-use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-use raftmap::net::identity::{self, Rights};
-use raftmap::{Address, Clerk, ClusterUuid, Compared, ConnectOptions, Keys, Reads, admin};
+use raftmap::{Clerk, Compared, Keys, Reads};
 use serde_json::json;
 
-use super::export;
-use crate::cli::args::address::one_family;
-use crate::cli::args::commas::{Items, items};
-use crate::cli::args::members::parse_server;
-use crate::cli::args::{duration, standalone};
-use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::{self, List, ListStyle, Style};
+use crate::cli::args::cluster::Cluster;
+use crate::cli::args::duration;
+use crate::cli::exit::{Exit, Failure, Outcome};
+use crate::cli::terminal::output::{self, Style};
 
 /// Timeout for closing a session. A session that is not closed expires.
 const CLOSE_MAX: Duration = Duration::from_millis(500);
 /// The largest value that any cluster's limits allow: 1 MiB.
 const VALUE_MAX: u64 = 1 << 20;
-/// Pairs per scan request.
-const PAGE: u32 = 1_000;
-
-/// How to reach a cluster.
-#[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Cluster {
-    /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
-    servers: Vec<Items<Address>>,
-    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
-    #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
-    pub(crate) identity: Option<PathBuf>,
-    /// Refuse servers that do not have this cluster id, which `raftmap status` shows
-    #[arg(long, env = "RAFTMAP_CLUSTER_ID", value_name = "ID")]
-    pub(crate) cluster_id: Option<ClusterUuid>,
-    /// Timeout of each request
-    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_positive)]
-    pub(crate) timeout: Duration,
-}
-
-impl Cluster {
-    pub(crate) fn options(&self) -> ConnectOptions {
-        ConnectOptions { identity: self.identity.clone() }
-    }
-
-    /// The rights in this identity's certificate, if it is restricted.
-    pub(crate) fn rights(&self) -> Option<Rights> {
-        identity::show(self.identity.as_deref()?).ok()?.name.role.rights()
-    }
-
-    /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
-    pub(crate) fn writable_key(&self) -> Vec<u8> {
-        let rights = self.rights();
-        let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
-        shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
-    }
-
-    /// The `--servers` list, or else the standalone node.
-    pub(crate) fn servers(&self) -> Result<Vec<Address>, Failure> {
-        if self.servers.is_empty() {
-            return Ok(vec![standalone::find(self.timeout)?.into()]);
-        }
-        Ok(self.servers.concat())
-    }
-
-    /// Resolves the servers, skipping names that do not resolve: a dead machine's name may be gone too. With `--cluster-id`,
-    /// keeps only the servers that report that id.
-    pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
-        let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
-        let locate = |server| tokio::spawn(self.clone().locate(server));
-        for located in self.servers()?.into_iter().map(locate).collect::<Vec<_>>() {
-            match located.await.unwrap_or_else(|error| Err(error.to_string())) {
-                Ok(found) => addresses.extend(found),
-                Err(why) => unknown.push(why),
-            }
-        }
-        if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
-    }
-
-    async fn locate(self, server: Address) -> Result<Vec<SocketAddr>, String> {
-        let addresses = resolve(&server).await?;
-        let Some(pinned) = self.cluster_id else { return Ok(addresses) };
-        let (mut found, mut why) = (Vec::new(), String::new());
-        for address in addresses {
-            match admin::cluster_info(address, &self.options(), self.timeout)
-                .await
-                .map(|info| info.cluster_id)
-            {
-                Ok(Some(id)) if id == pinned => found.push(address),
-                Ok(other) => why = not_pinned(&server, other, pinned),
-                Err(error) => why = format!("{server}: {}", chain(&error)),
-            }
-        }
-        if found.is_empty() { Err(why) } else { Ok(found) }
-    }
-
-    /// A client with this command's timeout. Its calls fail once the servers belong to a different cluster.
-    pub(crate) fn connect(&self) -> Result<Clerk, Failure> {
-        Ok(self.connect_across_clusters()?.with_one_cluster())
-    }
-
-    /// Like [`Self::connect`], but new calls continue after the cluster has changed.
-    pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, Failure> {
-        Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
-    }
-}
-
-/// A client of these servers, pinned where a cluster id is given.
-pub(crate) fn connect(
-    servers: &[Address],
-    options: &ConnectOptions,
-    cluster_id: Option<ClusterUuid>,
-) -> Result<Clerk, Failure> {
-    let clerk = match cluster_id {
-        Some(id) => Clerk::connect_pinned(servers, options, id),
-        None => Clerk::connect_by_name(servers, options),
-    };
-    // Nothing has been sent yet, so the arguments are at fault.
-    clerk.map_err(|error| Failure::usage(chain(&error)))
-}
-
-/// Why `--cluster-id` refuses a server.
-pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: ClusterUuid) -> String {
-    let what = found.map_or_else(|| "has no cluster id".into(), |id| format!("belongs to cluster {id}"));
-    format!("{server} {what}, and --cluster-id is {pinned}")
-}
-
-/// Resolves a name, which may stand for several servers, to at least one address.
-pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String> {
-    let found = tokio::net::lookup_host(server.as_str()).await;
-    let found = one_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
-    if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
-}
 
 /// A client for one command, and the command's deadline.
 struct Session {
@@ -490,106 +371,4 @@ impl Cas {
             }
         }
     }
-}
-
-const SCAN_HELP: &str = "\
-One line per pair: key, version and value, separated by tabs. In keys and values a backslash, control
-characters and bytes that are not UTF-8 are written as \\\\, \\t, \\n, \\r and \\xHH, which printf %b of bash
-decodes:
-  raftmap scan user/ | while IFS=$'\\t' read -r key version value; do printf %b \"$value\"; done
-
-With --json-lines each line is an object with key, version and value; bytes that are not UTF-8 are in key_base64 or value_base64 \
-instead. With --json a single object lists them in `pairs`, and `more` says whether --limit omitted any.
-
-Pairs are read page by page, so the output is not a point-in-time snapshot. Exit code 0 means that all pairs were read.
-
-Examples:
-  raftmap scan user/ --limit 10
-  raftmap scan '' --json-lines > all.jsonl      every key";
-
-/// Print the keys that begin with a prefix, in the order of their bytes, with versions and values.
-#[derive(Debug, clap::Args)]
-#[command(after_help = SCAN_HELP)]
-pub(crate) struct Scan {
-    /// The key prefix; empty for all keys
-    prefix: OsString,
-    /// Maximum number of pairs. Default: all
-    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
-    limit: Option<u64>,
-    /// Start after this key
-    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
-    after: Option<OsString>,
-    /// Print each pair as a JSON object on a line of its own
-    #[arg(long, conflicts_with = "json")]
-    json_lines: bool,
-    #[command(flatten)]
-    cluster: Cluster,
-}
-
-impl Scan {
-    pub(crate) async fn run(self, style: Style) -> Outcome {
-        let clerk = self.cluster.connect()?;
-        let style = if self.json_lines { ListStyle::JsonLines } else { style.into() };
-        let mut list = List::new(style, "pairs");
-        let mut scan = raftmap::Scan {
-            keys: Keys::Prefix(key_bytes(self.prefix).into()),
-            after: self.after.map(|key| key_bytes(key).into()),
-            limit: 0,
-        };
-        let mut left = self.limit.unwrap_or(u64::MAX);
-        let more = loop {
-            scan.limit = u32::try_from(left).unwrap_or(PAGE).min(PAGE);
-            let read = async {
-                let page = clerk.scan(scan.clone()).await?;
-                // `import` takes these lines.
-                let lines = if self.json_lines { Some(export::lines_of(&clerk, &page).await?) } else { None };
-                Ok((page, lines))
-            };
-            let (page, lines) = match read.await {
-                Ok(read) => read,
-                Err(error) => {
-                    list.break_off();
-                    return Err(cut_short(error, scan.after.as_deref()));
-                }
-            };
-            left = left.saturating_sub(page.pairs.len() as u64);
-            match lines {
-                Some(lines) => lines.into_iter().try_for_each(|line| list.push(String::new, || line))?,
-                None => page
-                    .pairs
-                    .iter()
-                    .try_for_each(|pair| list.push(|| pair_words(pair), || pair_json(pair)))?,
-            }
-            list.flush()?;
-            scan.after = page.pairs.last().map(|pair| pair.key.clone()).or(scan.after);
-            if !page.more || left == 0 {
-                break page.more;
-            }
-        };
-        list.end(&[("more", more.into())])?;
-        if more && style != ListStyle::Json {
-            output::note("raftmap: there are more: raise --limit, or go on with --after");
-        }
-        Ok(Exit::Done)
-    }
-}
-
-/// The failure of a scan that stopped part way, with the last key that was read.
-pub(in crate::cli) fn cut_short(error: raftmap::Error, after: Option<&[u8]>) -> Failure {
-    let failure = Failure::from(error);
-    match after {
-        Some(key) => failure.and(&format!("the last key that was read is `{}`", output::escape(key))),
-        None => failure,
-    }
-}
-
-fn pair_words(pair: &raftmap::Pair) -> String {
-    format!("{}\t{}\t{}", output::escape(&pair.key), pair.version, output::escape(&pair.value))
-}
-
-fn pair_json(pair: &raftmap::Pair) -> serde_json::Value {
-    let mut object = output::keyed(&pair.key);
-    output::insert_bytes(&mut object, "value", &pair.value);
-    object.insert("version".into(), pair.version.into());
-    object.into()
 }

@@ -10,8 +10,8 @@ use raftmap::net::identity::{
 };
 use serde_json::json;
 
-use super::calls::Cluster;
 use super::member;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 

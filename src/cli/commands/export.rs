@@ -12,7 +12,8 @@ use raftmap::{Clerk, Page, Pair, Scan, WithTtl};
 use serde_json::Value;
 
 use super::backup;
-use super::calls::{Cluster, cut_short};
+use super::scan::cut_short;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::args::size;
 use crate::cli::args::spool;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};

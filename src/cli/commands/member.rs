@@ -6,7 +6,7 @@ use raftmap::status::role;
 use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
-use super::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;

@@ -3,8 +3,8 @@
 use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
-use super::calls::Cluster;
 use super::member::{gauge, refused};
+use crate::cli::args::cluster::Cluster;
 use crate::cli::args::size::{self, Bound};
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, Style};

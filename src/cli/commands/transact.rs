@@ -6,7 +6,8 @@ use raftmap::lines::parts::{self, Line, Part};
 use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
-use super::calls::{Cluster, call, done};
+use super::calls::{call, done};
+use crate::cli::args::cluster::Cluster;
 use crate::cli::args::files;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::Style;

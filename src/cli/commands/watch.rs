@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::{Change, Event, Keys};
 use serde_json::{Value, json};
 
-use super::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, List, ListStyle, Style};
 

@@ -21,7 +21,7 @@ use self::recipes::Work;
 use self::stages::Stages;
 use self::target::Target;
 
-use super::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::args::duration;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::random::Random;

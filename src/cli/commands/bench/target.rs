@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap::{Clerk, Node, admin, local_cluster};
 
 use super::stages::Counted;
-use crate::cli::commands::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::exit::{Failure, chain};
 use crate::cli::torture::cluster::place::Place;
 

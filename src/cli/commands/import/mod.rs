@@ -1,5 +1,6 @@
 //! `raftmap import`: puts the pairs of a file into a running cluster, in concurrent batches.
 
+mod batches;
 mod csv;
 mod duplicates;
 mod env;
@@ -9,24 +10,21 @@ mod properties;
 mod rows;
 mod text;
 mod unsupported;
+mod validate;
 mod versions;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 
 use raftmap::lines::pairs::Pair;
-use raftmap::{Clerk, Compared, Condition, Limits, PutManyError, Transacted, Transaction};
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 
-use self::duplicates::Duplicates;
+use self::batches::{has_changed_cluster, put_all};
 use self::formats::{End, Format, Options};
 use self::versions::{Versions, inserted_at};
-use super::calls::Cluster;
-use crate::cli::args::files::{self, Text};
+use crate::cli::args::cluster::Cluster;
+use crate::cli::args::files::Text;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress::Progress;
@@ -96,7 +94,7 @@ type Batch = BTreeMap<Vec<u8>, Pair>;
 struct Source {
     format: Format,
     input: Text,
-    /// See [`Duplicates::replaced`].
+    /// See [`duplicates::Duplicates::replaced`].
     replaced: BTreeSet<usize>,
 }
 
@@ -194,88 +192,6 @@ impl Args {
         }
     }
 
-    /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
-    fn spool(&self, format: Format, head: &[u8], rest: &mut Text) -> Result<Option<File>, Failure> {
-        if format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head)) {
-            return Ok(None);
-        }
-        let copy = tempfile::tempfile()
-            .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)));
-        copy.map_err(|error| {
-            self.refused(format!(
-                "cannot be read into a temporary file in {}: {error}",
-                std::env::temp_dir().display()
-            ))
-        })
-    }
-
-    /// Validates the whole input, then reopens it.
-    async fn checked(&self, clerk: &Clerk, versions: &mut Versions<'_>) -> Result<Source, Failure> {
-        let given = self.given_format()?;
-        let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
-        let mut input = files::open(&self.file).map_err(unreadable)?;
-        let head = formats::head(&mut input).map_err(unreadable)?;
-        let format = Format::of(given, &self.file, &head).map_err(|why| self.refused(why))?;
-        let is_pipe = !self.file.is_file() || self.file == Path::new("-");
-        let copy = if is_pipe { self.spool(format, &head, &mut input)? } else { None };
-        if is_pipe && copy.is_none() {
-            let input = Box::new(io::Cursor::new(head).chain(input));
-            return Ok(Source { format, input, replaced: BTreeSet::new() });
-        }
-        let again = || match &copy {
-            Some(file) => file
-                .try_clone()
-                .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as Text)),
-            None => files::open(&self.file),
-        };
-        let limits = match clerk.limits().await {
-            // Version 0.1.0 does not report its limits: a violation shows only when the pair is put.
-            Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
-            limits => limits,
-        };
-        let (input, mut duplicates) = (again().map_err(unreadable)?, Duplicates::default());
-        let checked = self.check(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
-        let (end, inserted) = checked?;
-        limits?;
-        versions.check_reach(inserted).await?;
-        end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
-        Ok(Source { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
-    }
-
-    /// Reads the whole file. Also returns the highest version in a key that was made by `insert`.
-    fn check(
-        &self,
-        format: Format,
-        input: impl BufRead,
-        limits: &Limits,
-        duplicates: &mut Duplicates,
-    ) -> Result<(End, Option<u64>), Failure> {
-        let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(Live::new()), None);
-        let (rights, mut exit) = (self.cluster.rights(), Exit::Usage);
-        let end = format.read(input, &self.options(), &mut |pair| {
-            let Pair { line, ref key, ref value, .. } = pair;
-            progress.tell(|| format!("checking {unit} {line}"));
-            if line < self.from_line {
-                return Ok(());
-            }
-            duplicates.check(format, &pair)?;
-            if rights.as_ref().is_some_and(|rights| !rights.writable().any(|prefix| key.starts_with(prefix))) {
-                exit = Exit::NotDone;
-                let key = String::from_utf8_lossy(key);
-                return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
-            }
-            inserted = inserted.max(inserted_at(&pair));
-            let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
-            fits.map_err(|error| format!("{unit} {line}: {error}"))
-        });
-        let end = end.map_err(|why| self.refused(why).with_exit(exit))?;
-        if self.from_line > end.lines + 1 {
-            Err(self.refused(format!("has no {unit} {}", self.from_line)))
-        } else {
-            Ok((end, inserted))
-        }
-    }
-
     fn name(&self) -> String {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
@@ -316,59 +232,6 @@ impl Args {
         });
         (batches, end)
     }
-}
-
-/// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
-async fn put_all(
-    clerk: &Clerk,
-    batch: Batch,
-    if_absent: bool,
-    done: &mut Done,
-) -> Result<(), (usize, raftmap::Error)> {
-    let (mut plain, others): (Vec<Pair>, Vec<Pair>) =
-        batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
-    plain.sort_unstable_by_key(|pair| pair.line);
-    let mut puts = JoinSet::new();
-    for pair in others {
-        let clerk = clerk.clone();
-        puts.spawn(async move { (pair.line, put(&clerk, &pair, if_absent).await) });
-    }
-    let mut failed: Option<(usize, raftmap::Error)> = None;
-    match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
-        Ok(versions) => done.put += versions.len() as u64,
-        Err(PutManyError { results, .. }) => {
-            done.put += results.iter().flatten().count() as u64;
-            failed = plain.iter().zip(results).find_map(|(pair, result)| Some((pair.line, result.err()?)));
-        }
-    }
-    while let Some(ended) = puts.join_next().await {
-        match ended {
-            Ok((_, Ok(true))) => done.put += 1,
-            Ok((_, Ok(false))) => done.kept += 1,
-            Ok((line, Err(error))) if failed.as_ref().is_none_or(|(first, _)| line < *first) => {
-                failed = Some((line, error));
-            }
-            Ok((_, Err(_))) => {}
-            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
-        }
-    }
-    failed.map_or(Ok(()), Err)
-}
-
-/// A put that was in flight when the cluster changed reports only an expired session. The next call reveals the cause.
-async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
-    use raftmap::Error::{ClusterChanged, SessionExpired};
-    matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
-}
-
-/// Puts a pair that has a TTL, or must be absent. Returns `false` if `if_absent` is set and the key exists.
-async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool) -> raftmap::Result<bool> {
-    if let Some(ttl) = ttl {
-        let condition = if_absent.then(|| Condition::absent(key));
-        let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);
-        return Ok(matches!(clerk.commit(put).await?, Transacted::Done { .. }));
-    }
-    Ok(matches!(clerk.compare_and_put(key, 0, value).await?, Compared::Swapped { .. }))
 }
 
 /// Adds the progress so far to the failure of a partial import. `line` is where to resume.

@@ -12,7 +12,7 @@ use std::time::Duration;
 use raftmap::{Lease, Lock};
 
 use self::job::Job;
-use super::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::args::duration;
 use crate::cli::exit::{Code, Exit, Failure};
 use crate::cli::terminal::output;

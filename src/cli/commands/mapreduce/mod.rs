@@ -155,7 +155,7 @@ impl Cluster {
             [] => vec![standalone::find(FIND_MAX)?.into()],
             servers => servers.concat(),
         };
-        Ok(super::calls::connect(&servers, &options, self.cluster_id)?.with_one_cluster())
+        Ok(crate::cli::args::cluster::connect(&servers, &options, self.cluster_id)?.with_one_cluster())
     }
 }
 

@@ -3,7 +3,7 @@
 use raftmap::admin;
 use serde_json::{Value, json};
 
-use super::calls::Cluster;
+use crate::cli::args::cluster::Cluster;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output;
 

@@ -1,0 +1,125 @@
+//! The flags that name a cluster, and the client or addresses that they give.
+
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use raftmap::net::identity::{self, Rights};
+use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions, admin};
+
+use crate::cli::args::address::one_family;
+use crate::cli::args::commas::{Items, items};
+use crate::cli::args::members::parse_server;
+use crate::cli::args::{duration, standalone};
+use crate::cli::exit::{Failure, chain};
+
+/// How to reach a cluster.
+#[derive(Clone, Debug, clap::Args)]
+pub(crate) struct Cluster {
+    /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
+    servers: Vec<Items<Address>>,
+    /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
+    #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
+    pub(crate) identity: Option<PathBuf>,
+    /// Refuse servers that do not have this cluster id, which `raftmap status` shows
+    #[arg(long, env = "RAFTMAP_CLUSTER_ID", value_name = "ID")]
+    pub(crate) cluster_id: Option<ClusterUuid>,
+    /// Timeout of each request
+    #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = duration::parse_positive)]
+    pub(crate) timeout: Duration,
+}
+
+impl Cluster {
+    pub(crate) fn options(&self) -> ConnectOptions {
+        ConnectOptions { identity: self.identity.clone() }
+    }
+
+    /// The rights in this identity's certificate, if it is restricted.
+    pub(crate) fn rights(&self) -> Option<Rights> {
+        identity::show(self.identity.as_deref()?).ok()?.name.role.rights()
+    }
+
+    /// A key that this identity may write, if it may write any: for a request that must name a key, and changes nothing.
+    pub(crate) fn writable_key(&self) -> Vec<u8> {
+        let rights = self.rights();
+        let shortest = rights.iter().flat_map(Rights::writable).min_by_key(|prefix| prefix.len());
+        shortest.filter(|prefix| !prefix.is_empty()).unwrap_or(b"i").to_vec()
+    }
+
+    /// The `--servers` list, or else the standalone node.
+    pub(crate) fn servers(&self) -> Result<Vec<Address>, Failure> {
+        if self.servers.is_empty() {
+            return Ok(vec![standalone::find(self.timeout)?.into()]);
+        }
+        Ok(self.servers.concat())
+    }
+
+    /// Resolves the servers, skipping names that do not resolve: a dead machine's name may be gone too. With `--cluster-id`,
+    /// keeps only the servers that report that id.
+    pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
+        let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
+        let locate = |server| tokio::spawn(self.clone().locate(server));
+        for located in self.servers()?.into_iter().map(locate).collect::<Vec<_>>() {
+            match located.await.unwrap_or_else(|error| Err(error.to_string())) {
+                Ok(found) => addresses.extend(found),
+                Err(why) => unknown.push(why),
+            }
+        }
+        if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
+    }
+
+    async fn locate(self, server: Address) -> Result<Vec<SocketAddr>, String> {
+        let addresses = resolve(&server).await?;
+        let Some(pinned) = self.cluster_id else { return Ok(addresses) };
+        let (mut found, mut why) = (Vec::new(), String::new());
+        for address in addresses {
+            match admin::cluster_info(address, &self.options(), self.timeout)
+                .await
+                .map(|info| info.cluster_id)
+            {
+                Ok(Some(id)) if id == pinned => found.push(address),
+                Ok(other) => why = not_pinned(&server, other, pinned),
+                Err(error) => why = format!("{server}: {}", chain(&error)),
+            }
+        }
+        if found.is_empty() { Err(why) } else { Ok(found) }
+    }
+
+    /// A client with this command's timeout. Its calls fail once the servers belong to a different cluster.
+    pub(crate) fn connect(&self) -> Result<Clerk, Failure> {
+        Ok(self.connect_across_clusters()?.with_one_cluster())
+    }
+
+    /// Like [`Self::connect`], but new calls continue after the cluster has changed.
+    pub(crate) fn connect_across_clusters(&self) -> Result<Clerk, Failure> {
+        Ok(connect(&self.servers()?, &self.options(), self.cluster_id)?.with_deadline(self.timeout))
+    }
+}
+
+/// A client of these servers, pinned where a cluster id is given.
+pub(crate) fn connect(
+    servers: &[Address],
+    options: &ConnectOptions,
+    cluster_id: Option<ClusterUuid>,
+) -> Result<Clerk, Failure> {
+    let clerk = match cluster_id {
+        Some(id) => Clerk::connect_pinned(servers, options, id),
+        None => Clerk::connect_by_name(servers, options),
+    };
+    // Nothing has been sent yet, so the arguments are at fault.
+    clerk.map_err(|error| Failure::usage(chain(&error)))
+}
+
+/// Why `--cluster-id` refuses a server.
+pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: ClusterUuid) -> String {
+    let what = found.map_or_else(|| "has no cluster id".into(), |id| format!("belongs to cluster {id}"));
+    format!("{server} {what}, and --cluster-id is {pinned}")
+}
+
+/// Resolves a name, which may stand for several servers, to at least one address.
+pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String> {
+    let found = tokio::net::lookup_host(server.as_str()).await;
+    let found = one_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
+    if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
+}

@@ -1,0 +1,60 @@
+//! Puts one batch of an import concurrently.
+
+use raftmap::lines::pairs::Pair;
+use raftmap::{Clerk, Compared, Condition, PutManyError, Transacted, Transaction};
+use tokio::task::JoinSet;
+
+use super::{Batch, Done};
+
+/// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
+pub(super) async fn put_all(
+    clerk: &Clerk,
+    batch: Batch,
+    if_absent: bool,
+    done: &mut Done,
+) -> Result<(), (usize, raftmap::Error)> {
+    let (mut plain, others): (Vec<Pair>, Vec<Pair>) =
+        batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);
+    plain.sort_unstable_by_key(|pair| pair.line);
+    let mut puts = JoinSet::new();
+    for pair in others {
+        let clerk = clerk.clone();
+        puts.spawn(async move { (pair.line, put(&clerk, &pair, if_absent).await) });
+    }
+    let mut failed: Option<(usize, raftmap::Error)> = None;
+    match clerk.put_many(plain.iter().map(|pair| (&pair.key, &pair.value))).await {
+        Ok(versions) => done.put += versions.len() as u64,
+        Err(PutManyError { results, .. }) => {
+            done.put += results.iter().flatten().count() as u64;
+            failed = plain.iter().zip(results).find_map(|(pair, result)| Some((pair.line, result.err()?)));
+        }
+    }
+    while let Some(ended) = puts.join_next().await {
+        match ended {
+            Ok((_, Ok(true))) => done.put += 1,
+            Ok((_, Ok(false))) => done.kept += 1,
+            Ok((line, Err(error))) if failed.as_ref().is_none_or(|(first, _)| line < *first) => {
+                failed = Some((line, error));
+            }
+            Ok((_, Err(_))) => {}
+            Err(panicked) => std::panic::resume_unwind(panicked.into_panic()),
+        }
+    }
+    failed.map_or(Ok(()), Err)
+}
+
+/// A put that was in flight when the cluster changed reports only an expired session. The next call reveals the cause.
+pub(super) async fn has_changed_cluster(clerk: &Clerk, error: &raftmap::Error) -> bool {
+    use raftmap::Error::{ClusterChanged, SessionExpired};
+    matches!(error, ClusterChanged | SessionExpired) && matches!(clerk.len().await, Err(ClusterChanged))
+}
+
+/// Puts a pair that has a TTL, or must be absent. Returns `false` if `if_absent` is set and the key exists.
+async fn put(clerk: &Clerk, Pair { key, value, ttl, .. }: &Pair, if_absent: bool) -> raftmap::Result<bool> {
+    if let Some(ttl) = ttl {
+        let condition = if_absent.then(|| Condition::absent(key));
+        let put = condition.into_iter().fold(Transaction::new().put_for(key, value, *ttl), Transaction::when);
+        return Ok(matches!(clerk.commit(put).await?, Transacted::Done { .. }));
+    }
+    Ok(matches!(clerk.compare_and_put(key, 0, value).await?, Compared::Swapped { .. }))
+}

@@ -1,0 +1,106 @@
+//! Reads the whole input before the first put, so that an invalid file changes nothing.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
+use std::path::Path;
+
+use raftmap::lines::pairs::Pair;
+use raftmap::{Clerk, Limits};
+
+use super::duplicates::Duplicates;
+use super::formats::{self, End, Format};
+use super::versions::{Versions, inserted_at};
+use super::{Args, Source};
+use crate::cli::args::files::{self, Text};
+use crate::cli::exit::{Exit, Failure};
+use crate::cli::terminal::progress::Progress;
+use crate::cli::terminal::stderr::Live;
+
+impl Args {
+    /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
+    fn spool(&self, format: Format, head: &[u8], rest: &mut Text) -> Result<Option<File>, Failure> {
+        if format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head)) {
+            return Ok(None);
+        }
+        let copy = tempfile::tempfile()
+            .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)));
+        copy.map_err(|error| {
+            self.refused(format!(
+                "cannot be read into a temporary file in {}: {error}",
+                std::env::temp_dir().display()
+            ))
+        })
+    }
+
+    /// Validates the whole input, then reopens it.
+    pub(super) async fn checked(
+        &self,
+        clerk: &Clerk,
+        versions: &mut Versions<'_>,
+    ) -> Result<Source, Failure> {
+        let given = self.given_format()?;
+        let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
+        let mut input = files::open(&self.file).map_err(unreadable)?;
+        let head = formats::head(&mut input).map_err(unreadable)?;
+        let format = Format::of(given, &self.file, &head).map_err(|why| self.refused(why))?;
+        let is_pipe = !self.file.is_file() || self.file == Path::new("-");
+        let copy = if is_pipe { self.spool(format, &head, &mut input)? } else { None };
+        if is_pipe && copy.is_none() {
+            let input = Box::new(io::Cursor::new(head).chain(input));
+            return Ok(Source { format, input, replaced: BTreeSet::new() });
+        }
+        let again = || match &copy {
+            Some(file) => file
+                .try_clone()
+                .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as Text)),
+            None => files::open(&self.file),
+        };
+        let limits = match clerk.limits().await {
+            // Version 0.1.0 does not report its limits: a violation shows only when the pair is put.
+            Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
+            limits => limits,
+        };
+        let (input, mut duplicates) = (again().map_err(unreadable)?, Duplicates::default());
+        let checked = self.check(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
+        let (end, inserted) = checked?;
+        limits?;
+        versions.check_reach(inserted).await?;
+        end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
+        Ok(Source { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
+    }
+
+    /// Reads the whole file. Also returns the highest version in a key that was made by `insert`.
+    fn check(
+        &self,
+        format: Format,
+        input: impl BufRead,
+        limits: &Limits,
+        duplicates: &mut Duplicates,
+    ) -> Result<(End, Option<u64>), Failure> {
+        let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(Live::new()), None);
+        let (rights, mut exit) = (self.cluster.rights(), Exit::Usage);
+        let end = format.read(input, &self.options(), &mut |pair| {
+            let Pair { line, ref key, ref value, .. } = pair;
+            progress.tell(|| format!("checking {unit} {line}"));
+            if line < self.from_line {
+                return Ok(());
+            }
+            duplicates.check(format, &pair)?;
+            if rights.as_ref().is_some_and(|rights| !rights.writable().any(|prefix| key.starts_with(prefix))) {
+                exit = Exit::NotDone;
+                let key = String::from_utf8_lossy(key);
+                return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
+            }
+            inserted = inserted.max(inserted_at(&pair));
+            let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
+            fits.map_err(|error| format!("{unit} {line}: {error}"))
+        });
+        let end = end.map_err(|why| self.refused(why).with_exit(exit))?;
+        if self.from_line > end.lines + 1 {
+            Err(self.refused(format!("has no {unit} {}", self.from_line)))
+        } else {
+            Ok((end, inserted))
+        }
+    }
+}

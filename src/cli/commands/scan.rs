@@ -1,0 +1,116 @@
+//! `raftmap scan`: prints the pairs with a prefix, page by page.
+
+use std::ffi::OsString;
+use std::os::unix::ffi::OsStringExt;
+
+use raftmap::Keys;
+
+use super::export;
+use crate::cli::args::cluster::Cluster;
+use crate::cli::exit::{Exit, Failure, Outcome};
+use crate::cli::terminal::output::{self, List, ListStyle, Style};
+
+/// Pairs per scan request.
+const PAGE: u32 = 1_000;
+
+const SCAN_HELP: &str = "\
+One line per pair: key, version and value, separated by tabs. In keys and values a backslash, control
+characters and bytes that are not UTF-8 are written as \\\\, \\t, \\n, \\r and \\xHH, which printf %b of bash
+decodes:
+  raftmap scan user/ | while IFS=$'\\t' read -r key version value; do printf %b \"$value\"; done
+
+With --json-lines each line is an object with key, version and value; bytes that are not UTF-8 are in key_base64 or value_base64 \
+instead. With --json a single object lists them in `pairs`, and `more` says whether --limit omitted any.
+
+Pairs are read page by page, so the output is not a point-in-time snapshot. Exit code 0 means that all pairs were read.
+
+Examples:
+  raftmap scan user/ --limit 10
+  raftmap scan '' --json-lines > all.jsonl      every key";
+
+/// Print the keys that begin with a prefix, in the order of their bytes, with versions and values.
+#[derive(Debug, clap::Args)]
+#[command(after_help = SCAN_HELP)]
+pub(crate) struct Args {
+    /// The key prefix; empty for all keys
+    prefix: OsString,
+    /// Maximum number of pairs. Default: all
+    #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
+    limit: Option<u64>,
+    /// Start after this key
+    #[arg(long, value_name = "KEY", allow_hyphen_values = true)]
+    after: Option<OsString>,
+    /// Print each pair as a JSON object on a line of its own
+    #[arg(long, conflicts_with = "json")]
+    json_lines: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+impl Args {
+    pub(crate) async fn run(self, style: Style) -> Outcome {
+        let clerk = self.cluster.connect()?;
+        let style = if self.json_lines { ListStyle::JsonLines } else { style.into() };
+        let mut list = List::new(style, "pairs");
+        let mut scan = raftmap::Scan {
+            keys: Keys::Prefix(self.prefix.into_vec().into()),
+            after: self.after.map(|key| key.into_vec().into()),
+            limit: 0,
+        };
+        let mut left = self.limit.unwrap_or(u64::MAX);
+        let more = loop {
+            scan.limit = u32::try_from(left).unwrap_or(PAGE).min(PAGE);
+            let read = async {
+                let page = clerk.scan(scan.clone()).await?;
+                // `import` takes these lines.
+                let lines = if self.json_lines { Some(export::lines_of(&clerk, &page).await?) } else { None };
+                Ok((page, lines))
+            };
+            let (page, lines) = match read.await {
+                Ok(read) => read,
+                Err(error) => {
+                    list.break_off();
+                    return Err(cut_short(error, scan.after.as_deref()));
+                }
+            };
+            left = left.saturating_sub(page.pairs.len() as u64);
+            match lines {
+                Some(lines) => lines.into_iter().try_for_each(|line| list.push(String::new, || line))?,
+                None => page
+                    .pairs
+                    .iter()
+                    .try_for_each(|pair| list.push(|| pair_words(pair), || pair_json(pair)))?,
+            }
+            list.flush()?;
+            scan.after = page.pairs.last().map(|pair| pair.key.clone()).or(scan.after);
+            if !page.more || left == 0 {
+                break page.more;
+            }
+        };
+        list.end(&[("more", more.into())])?;
+        if more && style != ListStyle::Json {
+            output::note("raftmap: there are more: raise --limit, or go on with --after");
+        }
+        Ok(Exit::Done)
+    }
+}
+
+/// The failure of a scan that stopped part way, with the last key that was read.
+pub(in crate::cli) fn cut_short(error: raftmap::Error, after: Option<&[u8]>) -> Failure {
+    let failure = Failure::from(error);
+    match after {
+        Some(key) => failure.and(&format!("the last key that was read is `{}`", output::escape(key))),
+        None => failure,
+    }
+}
+
+fn pair_words(pair: &raftmap::Pair) -> String {
+    format!("{}\t{}\t{}", output::escape(&pair.key), pair.version, output::escape(&pair.value))
+}
+
+fn pair_json(pair: &raftmap::Pair) -> serde_json::Value {
+    let mut object = output::keyed(&pair.key);
+    output::insert_bytes(&mut object, "value", &pair.value);
+    object.insert("version".into(), pair.version.into());
+    object.into()
+}

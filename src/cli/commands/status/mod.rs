@@ -1,0 +1,183 @@
+//! `raftmap status`: a table of the status that each node reports.
+
+mod digests;
+mod tables;
+mod text;
+
+use std::net::SocketAddr;
+
+use raftmap::status::{Row, add_readiness, answered, clusters, members, object};
+use raftmap::{Address, admin};
+use serde_json::Value;
+
+use self::text::table;
+use crate::cli::args::cluster::{Cluster, not_pinned, resolve};
+use crate::cli::exit::{Exit, Failure, Outcome, chain};
+use crate::cli::terminal::output::{self, Style};
+use crate::cli::terminal::wording::in_flags;
+
+const HELP: &str = "\
+One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
+in the leader's log that are not yet on this node's disk, and `free` is the space left on that disk. The lines below the table show how many more voters may fail without \
+stopping writes, and what a membership change is waiting for; `raftmap member list` has details.
+
+Members whose map is larger than their memory get a second table. `memory` is resident, and holds the latest `changes`, the block \
+`cache` and the `TTLs`. Merges give `superseded` bytes back, so `spare` counts them with the free space. Hits, cold reads and merges \
+are counted since the member's start. `scrub` is how much of the tables the current search for damage has read.
+
+Exit codes: 0 at least one server responded, 1 the servers have different cluster ids, 2 no usable identity, 4 no server \
+responded, or none has the id given by --cluster-id.
+
+With --ready, 1 also means that a server is not ready. A ready server is a voter or a learner, has a leader that a quorum has just \
+confirmed, and has applied every acknowledged write. Wait for that after each step of a rolling restart. The command must be able to \
+reach the leader too.
+
+Example: raftmap status --servers 127.0.0.1:7001,127.0.0.1:7002,127.0.0.1:7003";
+
+#[derive(Debug, clap::Args)]
+#[command(after_help = HELP)]
+pub(crate) struct Args {
+    /// Exit with 1 unless every server is ready; the same verdict as /readyz
+    #[arg(long)]
+    ready: bool,
+    /// Print each server's applied index and the digest of its map instead, as JSON
+    #[arg(long, hide = true, conflicts_with = "ready")]
+    digests: bool,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+/// One row for each address of the name.
+async fn ask_name(server: Address, cluster: Cluster) -> Vec<Row> {
+    let addresses = match resolve(&server).await {
+        Ok(addresses) => addresses,
+        Err(why) => return vec![Row::silent(server, why)],
+    };
+    let mut asking = tokio::task::JoinSet::new();
+    for address in addresses {
+        asking.spawn(ask_address(server.clone(), address, cluster.clone()));
+    }
+    let mut rows = asking.join_all().await;
+    rows.sort_by_key(|row| row.address.socket());
+    rows
+}
+
+async fn ask_address(server: Address, address: SocketAddr, cluster: Cluster) -> Row {
+    let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
+        Ok(report) => report,
+        Err(error) => return Row { address: address.into(), ..Row::silent(server, why(address, &error)) },
+    };
+    let info = report.cluster_info.clone();
+    if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
+        && found != pinned
+    {
+        // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
+        let why = not_pinned(&server, Some(found), pinned);
+        return Row { address: address.into(), info, is_refused: true, ..Row::silent(server, why) };
+    }
+    Row::of(server, address.into(), report)
+}
+
+/// Queries all servers concurrently and prints their status.
+pub(crate) async fn run(args: Args, style: Style) -> Outcome {
+    // Fail early on an unusable identity, instead of reporting every server as unreachable.
+    args.cluster.connect()?;
+    if args.digests {
+        return digests::run(&args.cluster).await;
+    }
+    let mut rows = ask(args.cluster.servers()?, &args.cluster).await?;
+    let moved = moved(&rows);
+    rows.extend(ask(moved, &args.cluster).await?);
+    let verdicts = if args.ready { verdicts(&rows, &args.cluster).await } else { Vec::new() };
+    let is_ready = verdicts.iter().all(Option::is_none);
+    let report = match style {
+        Style::Human => table(&rows),
+        Style::Json => with_verdicts(object(&rows), &verdicts).to_string(),
+    };
+    output::line(&in_flags(&report))?;
+    for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
+        why.iter().for_each(|why| output::note(&format!("raftmap: {} is not ready: {why}", row.address)));
+    }
+    for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
+        output::note(&format!("raftmap: {error}"));
+    }
+    if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
+        output::note(&format!("raftmap: no server reported cluster id {pinned}"));
+        return Ok(Exit::NotDone);
+    }
+    Ok(match exit(&rows) {
+        Exit::Done if !is_ready => Exit::No,
+        exit => exit,
+    })
+}
+
+/// For each row, why its server is not ready; `None` if it is.
+async fn verdicts(rows: &[Row], cluster: &Cluster) -> Vec<Option<String>> {
+    let check = |row: &Row| {
+        let (options, timeout) = (cluster.options(), cluster.timeout);
+        let (address, failed) = (row.address.socket(), row.answer.clone().err());
+        tokio::spawn(async move {
+            let (Some(address), None) = (address, &failed) else { return failed };
+            match admin::readiness(address, &options, timeout).await {
+                Ok(verdict) => (!verdict.is_ready()).then(|| verdict.to_string()),
+                Err(error) => Some(chain(&error)),
+            }
+        })
+    };
+    let mut verdicts = Vec::new();
+    for checked in Vec::from_iter(rows.iter().map(check)) {
+        verdicts.push(checked.await.unwrap_or_else(|error| Some(error.to_string())));
+    }
+    verdicts
+}
+
+fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
+    for (at, why) in verdicts.iter().enumerate() {
+        add_readiness(&mut object["nodes"][at], why.clone());
+    }
+    if !verdicts.is_empty() {
+        add_readiness(&mut object, verdicts.iter().flatten().next().cloned());
+    }
+    object
+}
+
+async fn ask(servers: Vec<Address>, cluster: &Cluster) -> Result<Vec<Row>, Failure> {
+    let asked =
+        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(ask_name(server, cluster.clone()))));
+    let mut rows = Vec::new();
+    for row in asked {
+        rows.extend(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
+    }
+    Ok(rows)
+}
+
+/// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
+fn moved(rows: &[Row]) -> Vec<Address> {
+    let members = members(rows);
+    if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
+        return Vec::new();
+    }
+    let id = |row: &Row| row.answer.as_ref().ok().map(|node| node.id.0).or_else(|| row.expected(members));
+    let missing = members.members.iter().filter(|member| rows.iter().all(|row| id(row) != Some(member.id)));
+    missing.filter_map(|member| member.address.clone()).collect()
+}
+
+fn exit(rows: &[Row]) -> Exit {
+    match answered(rows).next() {
+        None => Exit::NotDone,
+        Some(_) if clusters(rows).len() > 1 => Exit::No,
+        Some(_) => Exit::Done,
+    }
+}
+
+/// A server's error message, with its address exactly once.
+fn why(address: SocketAddr, error: &raftmap::Error) -> String {
+    let words = match error {
+        raftmap::Error::Unreachable { why, .. } => why.clone(),
+        other => chain(other),
+    };
+    if words.contains(&address.to_string()) { words } else { format!("{address}: {words}") }
+}
+
+#[cfg(test)]
+mod tests;

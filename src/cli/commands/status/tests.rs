@@ -1,0 +1,228 @@
+//! The text and JSON of `raftmap status`, from made-up reports.
+
+use raftmap::status::leader;
+use raftmap::storage::types::{DiskId, Index, NodeId, Term};
+use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
+use serde_json::json;
+
+use super::text::why_level_1;
+use super::*;
+
+fn node(id: u64, role: &str, term: u64, last: u64) -> NodeStatus {
+    NodeStatus {
+        id: NodeId(id),
+        role: role.into(),
+        term: Term(term),
+        leader: Some(NodeId(if role == "leader" { id } else { 1 })),
+        last: Index(last),
+        committed: Index(last),
+        applied: Index(last),
+        durable: Index(last),
+        raft_state_bytes: 2_048,
+        max_raft_state: None,
+        disk_bytes: 3 << 20,
+        snapshot: Index(7),
+        fsync_p50_us: 90,
+        fsync_p99_us: 400,
+        syncs: 5,
+        pairs: 2,
+        sessions: 1,
+        no_space: false,
+    }
+}
+
+fn rows() -> Vec<Row> {
+    let row = |port: u16, answer, counters: &[(&str, u64)]| {
+        let counters = counters.iter().map(|(name, count)| ((*name).into(), *count)).collect();
+        Row {
+            answer,
+            counters,
+            ..Row::silent(SocketAddr::from(([127, 0, 0, 1], port)).into(), String::new())
+        }
+    };
+    vec![
+        row(7001, Ok(node(1, "leader", 4, 120)), &[("refused", 3)]),
+        row(7002, Ok(node(2, "leader", 3, 100)), &[]),
+        row(7003, Err("no server answered".into()), &[]),
+    ]
+}
+
+#[test]
+fn the_leader_is_that_of_the_latest_term() {
+    let rows = rows();
+    assert_eq!(leader(answered(&rows)).map(|node| node.id), Some(NodeId(1)));
+    assert_eq!(leader([&node(2, "follower", 9, 1)]), None);
+}
+
+#[test]
+fn tolerates_comes_from_the_leader_of_the_highest_term() {
+    let mut rows = rows();
+    for (row, (term, tolerates)) in rows.iter_mut().zip([(5, 0), (4, 1)]) {
+        row.answer = Ok(node(term, "leader", term, 9));
+        row.members.members.push(raftmap::MemberStatus::default());
+        row.members.tolerates = Some(tolerates);
+    }
+    assert_eq!(members(&rows).tolerates, Some(0));
+}
+
+#[test]
+fn a_row_for_each_server_also_for_one_that_is_silent() {
+    crate::cli::tests::snapshot("status", &table(&rows()));
+}
+
+#[test]
+fn only_members_with_tables_are_in_the_second_table() {
+    let mut rows = rows();
+    let counters = [
+        ("node_memory_bytes_now", 256 << 20),
+        ("node_resident_bytes_now", 120 << 20),
+        ("node_disk_free_bytes_now", 10 << 30),
+        ("map_tables_now", 7),
+        ("map_table_bytes_now", 5 << 30),
+        ("map_superseded_bytes_now", 1 << 30),
+        ("map_transient_table_bytes_now", 2 << 30),
+        ("map_tree_bytes_now", 9 << 20),
+        ("map_cache_bytes_now", 40 << 20),
+        ("map_cache_hits", 999),
+        ("map_cache_misses", 1),
+        ("map_table_merges", 3),
+        ("map_merged_bytes", 6 << 30),
+        ("map_merges_now", 1),
+        ("map_writes_wait_now", 1),
+        ("map_scrub_done_bytes_now", 2 << 30),
+        ("map_scrub_total_bytes_now", 5 << 30),
+        ("map_repairs", 1),
+        ("node_snapshots_received_changes", 2),
+    ];
+    rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
+    crate::cli::tests::snapshot("status_with_tables", &table(&rows));
+    let nodes = object(&rows)["nodes"].take();
+    assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
+    assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
+    assert_eq!(nodes[1]["disk_spare_bytes"], 13_u64 << 30);
+    assert_eq!(nodes[1]["transfers"]["received_changes"], 2);
+    rows[1].counters.extend(["map_damaged_now", "map_awaits_repair_now"].map(|name| (name.into(), 1)));
+    assert!(table(&rows).contains("7002: a table is damaged, awaiting repair"), "{}", table(&rows));
+}
+
+#[test]
+fn a_leader_that_is_syncing_has_no_lag() {
+    let mut rows = rows();
+    rows[0].answer.as_mut().unwrap().durable = Index(110);
+    assert_eq!(object(&rows)["nodes"][0]["lag"], 0);
+}
+
+#[test]
+fn without_a_leader_the_map_is_that_of_the_node_that_applied_the_most() {
+    let mut rows = rows();
+    for (row, (id, applied)) in rows.iter_mut().zip([(2, 9), (3, 8)]) {
+        row.answer = Ok(node(id, "pre-candidate", 4, applied));
+        row.counters.insert("map_used_bytes_now".into(), applied);
+    }
+    assert_eq!([&object(&rows)["used_bytes"], &object(&rows)["usage_from"]], [9, 2]);
+    assert!(table(&rows).contains("seeks a leader") && !table(&rows).contains("pre-"), "{}", table(&rows));
+    assert_eq!(object(&rows)["nodes"][0]["role"], "pre-candidate");
+}
+
+#[test]
+fn rows_show_no_lead_free_space_and_how_long_a_member_is_silent() {
+    let (mut rows, mut dead) = (rows(), raftmap::MemberStatus::default());
+    (dead.id, dead.heard_ms, dead.address) = (3, Some(42_500), Some(rows[2].server.clone()));
+    rows[0].members.members.push(dead);
+    rows[1].counters.extend([("node_no_lead".into(), 1), ("node_disk_free_bytes_now".into(), 5 << 30)]);
+    let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
+    for words in [", --no-lead", " 5GiB ", "unreachable for 42 s"] {
+        assert_eq!(table.matches(words).count(), 1, "{words}:\n{table}");
+    }
+    assert!(nodes[1]["no_lead"] == true && nodes[0]["no_lead"].is_null(), "{nodes}");
+    assert!(nodes[1]["disk_free_bytes"] == 5_u64 << 30 && nodes[2]["silent_s"] == 42, "{nodes}");
+}
+
+#[test]
+fn a_node_that_is_being_filled_shows_how_far() {
+    let mut rows = rows();
+    rows[1].members.level = 1;
+    rows[1]
+        .counters
+        .extend([("node_filled_bytes_now".into(), 1 << 20), ("node_fill_bytes_now".into(), 4 << 20)]);
+    assert!(table(&rows).contains("filling, 1MiB of 4MiB"), "{}", table(&rows));
+    assert_eq!(object(&rows)["nodes"][1]["fill_bytes"], 4 << 20);
+}
+
+#[test]
+fn a_silent_joiner_is_known_by_its_address() {
+    let (mut rows, mut joiner) = (rows(), raftmap::MemberStatus::default());
+    (joiner.id, joiner.role, joiner.address) = (3, MemberRole::Joining, Some(rows[2].server.clone()));
+    rows[0].members.members.push(joiner);
+    assert!(object(&rows)["change"].is_null());
+    rows[0].members.waits_for = Some("it".into());
+    assert_eq!(object(&rows)["change"], json!({ "joining": [3], "leaving": [], "waits_for": "it" }));
+    assert!(table(&rows).contains("3   127.0.0.1:7003  unreachable"), "{}", table(&rows));
+}
+
+#[test]
+fn a_member_that_has_moved_is_asked_at_its_new_address() {
+    let (mut rows, mut member) = (rows(), raftmap::MemberStatus::default());
+    let new: Address = "elsewhere:7003".parse().unwrap();
+    (member.id, member.address) = (3, Some(new.clone()));
+    rows[0].members.members.push(member);
+    assert_eq!(moved(&rows), [new]);
+    assert_eq!(moved(&rows[..2]), [], "only some servers were named");
+}
+
+#[test]
+fn a_node_whose_seat_another_disk_has_is_no_voter() {
+    let (mut rows, mut seated, mut about) = (rows(), raftmap::MemberStatus::default(), NodeInfo::default());
+    (seated.id, seated.role, seated.disk) = (2, MemberRole::Voter, Some(DiskId([1; 16])));
+    rows[0].members.members.push(seated);
+    for (disk, seat) in [(1, "voter"), (2, "retired")] {
+        about.disk = DiskId([disk; 16]);
+        rows[1].about = Some(about.clone());
+        let shown = object(&rows)["nodes"][1].take();
+        assert_eq!([&shown["seat"], &shown["disk"]], [seat, &about.disk.to_string()]);
+    }
+}
+
+fn info(id: Option<u8>, state: &str, advises_join: bool) -> Option<ClusterInfo> {
+    let (disk, id) = (DiskId([1; 16]), id.map(|byte| ClusterUuid::from_bytes([byte; 16])));
+    let info = json!({ "node": 1, "disk": disk, "cluster_id": id, "state": state, "advises_join": advises_join, "is_learner": false });
+    Some(serde_json::from_value(info).unwrap())
+}
+
+#[test]
+fn different_cluster_ids_are_unhealthy() {
+    let (mut rows, one) = (rows(), "01".repeat(16));
+    rows[0].info = info(Some(1), "HasLog", false);
+    assert!(table(&rows).ends_with(&format!("\ncluster id {one}")), "{}", table(&rows));
+    assert_eq!((exit(&rows), &object(&rows)["cluster_id"]), (Exit::Done, &json!(one)));
+    rows[1].info = info(Some(2), "HasLog", false);
+    assert!(table(&rows).contains("2 different clusters"), "{}", table(&rows));
+    assert_eq!((exit(&rows), &object(&rows)["cluster_id"]), (Exit::No, &Value::Null));
+    assert_eq!(object(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
+}
+
+#[test]
+fn a_node_says_what_its_bootstrap_waits_for_and_advises_join() {
+    let mut rows = rows();
+    (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
+    let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
+    assert!(table.contains("7001: start it with --join") && !table.contains("7002: start"), "{table}");
+    assert!(table.contains("7002: has no log, and waits for raftmap init"), "{table}");
+    assert!(nodes[0]["advises_join"] == true && nodes[1]["bootstrap_state"] == "awaits_init", "{nodes}");
+}
+
+#[test]
+fn who_holds_the_level_is_named() {
+    let mut rows = rows();
+    rows[0].counters.insert("node_speaks".into(), 2);
+    assert!(why_level_1(&rows).contains("while node 2 supports"));
+}
+
+#[test]
+fn the_json_has_the_same() {
+    let object = object(&rows());
+    assert_eq!(object["leader"], 1);
+    assert_eq!(object["nodes"][1]["lag"], 20);
+    assert_eq!(object["nodes"][0]["counters"], json!({ "refused": 3 }));
+    assert_eq!(object["nodes"][2]["reachable"], false);
+}

@@ -1,0 +1,139 @@
+//! The text of `raftmap status`: a row for each server, and the lines below them.
+
+use raftmap::status::{
+    Row, answered, bootstrap_state, cluster_version, clusters, lag, leader, members, seat, usage,
+};
+use raftmap::{Members, NodeStatus};
+
+use super::tables;
+use crate::cli::args::size;
+use crate::cli::commands::member::tolerance;
+use crate::cli::commands::quota;
+use crate::cli::terminal::output;
+
+const HEADING: [&str; 14] = [
+    "id",
+    "address",
+    "role",
+    "term",
+    "last",
+    "committed",
+    "applied",
+    "raft state",
+    "disk",
+    "free",
+    "snapshot",
+    "fsync p50",
+    "fsync p99",
+    "lag",
+];
+
+pub(super) fn table(rows: &[Row]) -> String {
+    let (leader, members) = (leader(answered(rows)), members(rows));
+    let body: Vec<Vec<String>> = rows
+        .iter()
+        .map(|row| match &row.answer {
+            Ok(node) => cells(row, node, leader, members),
+            Err(_) => {
+                let state = if row.is_refused { "other cluster" } else { "unreachable" };
+                let id = row.expected(members).map_or("?".into(), |id| id.to_string());
+                let silence = row.silent_s(members).filter(|_| !row.is_refused);
+                let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
+                vec![id, row.address.to_string(), format!("{state}{silence}")]
+            }
+        })
+        .collect();
+    let mut lines = vec![output::table(&HEADING, &body, 3)];
+    lines.extend(tables::lines(rows));
+    match members.level {
+        0 => {}
+        1 => lines.push(format!("cluster version 1; {}; {}", tolerance(members), why_level_1(rows))),
+        _ => {
+            lines.push(format!("cluster version {}; {}", cluster_version(rows, members), tolerance(members)))
+        }
+    }
+    lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
+    lines.extend(
+        usage(rows).map(|(used, quota)| quota::usage(used, quota, raftmap::status::quota_source(rows))),
+    );
+    lines.extend(cluster_lines(rows));
+    lines
+        .extend(raftmap::status::wrong_addresses(rows).iter().map(|wrong| format!("wrong address: {wrong}")));
+    for Row { address, about, .. } in rows {
+        let Some(about) = about else { continue };
+        lines.extend(
+            about
+                .forgot
+                .iter()
+                .map(|why| format!("{address}: its data directory was quarantined at its last start: {why}")),
+        );
+        lines.extend(about.waits_for.iter().map(|what| format!("{address}: {what}")));
+    }
+    lines.join("\n")
+}
+
+pub(super) fn why_level_1(rows: &[Row]) -> String {
+    let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
+    let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
+    match older.is_empty() {
+        true => "the cluster version rises once all members have been up for a minute".into(),
+        false => format!("membership cannot change while node {} supports only protocol 1", older.join(", ")),
+    }
+}
+
+fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
+    let seat = seat(row, node, members).filter(|seat| *seat != "voter");
+    let full = node.no_space.then_some("disk full");
+    let filled = row.filled().map(|(here, of)| format!("{} of {}", size::show(here), size::show(of)));
+    let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
+    let no_lead = (row.no_lead() == Some(true)).then_some("--no-lead");
+    let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };
+    let role = [Some(role), seat, no_lead, filled.as_deref(), full]
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(", ");
+    vec![
+        node.id.to_string(),
+        row.address.to_string(),
+        role,
+        node.term.to_string(),
+        node.last.to_string(),
+        node.committed.to_string(),
+        node.applied.to_string(),
+        size::show(node.raft_state_bytes),
+        size::show(node.disk_bytes),
+        row.disk_free_bytes().map_or("?".into(), size::show),
+        node.snapshot.to_string(),
+        sync_time(node.fsync_p50_us),
+        sync_time(node.fsync_p99_us),
+        lag(node, leader).map_or("?".into(), |entries| entries.to_string()),
+    ]
+}
+
+/// The cluster id, and what nodes say about their bootstrap.
+fn cluster_lines(rows: &[Row]) -> Vec<String> {
+    let clusters = clusters(rows);
+    let mut lines: Vec<String> = match clusters.len() {
+        0 | 1 => clusters.keys().map(|id| format!("cluster id {id}")).collect(),
+        count => {
+            let each =
+                clusters.iter().map(|(id, servers)| format!("  cluster id {id}: {}", servers.join(", ")));
+            let heading = format!(
+                "unhealthy: these servers belong to {count} different clusters, which share no writes"
+            );
+            std::iter::once(heading).chain(each).collect()
+        }
+    };
+    for Row { address, info, .. } in rows {
+        let Some(info) = info else { continue };
+        lines.extend(bootstrap_state(info.state).1.map(|state| format!("{address}: {state}")));
+        if info.advises_join {
+            lines.push(format!(
+                "{address}: start it with --join: its present command line would bootstrap a second cluster if data \
+                 directories were lost"
+            ));
+        }
+    }
+    lines
+}

@@ -1,0 +1,108 @@
+//! Checks each node's log, disk and memory usage against the bounds in `settings`.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+use raftmap::NodeStatus;
+use tokio::time::{Instant, sleep};
+
+use super::POLL;
+use crate::cli::torture::cluster::nodes::Nodes;
+use crate::cli::torture::large::excess_in_memory;
+use crate::cli::torture::settings::{BULK_DISK_MAX, LOG_MAX, MEMORY_MAX, disk_max};
+use crate::cli::torture::tally::{Problem, Tally};
+
+/// Checks each node's log, disk and memory usage against its bounds.
+///
+/// # Errors
+/// A node does not report its status, or a directory cannot be measured.
+pub(crate) async fn within_bounds(
+    nodes: &Nodes,
+    map_bytes: u64,
+    patience: Duration,
+    tally: &mut Tally,
+) -> Result<(), Problem> {
+    let disk_bound = disk_max(map_bytes) + if nodes.are_small() { BULK_DISK_MAX } else { 0 };
+    for (id, status) in all_statuses(nodes, patience).await? {
+        let log = status.raft_state_bytes;
+        if !tally.log.holds(log, LOG_MAX) {
+            tally.problem(format!("node {id} keeps {log} bytes of log, above the bound of {LOG_MAX}"));
+        }
+        let dir = nodes.directory(id);
+        let disk =
+            directory_bytes(&dir).map_err(|error| format!("cannot measure {}: {error}", dir.display()))?;
+        let disk = disk.max(status.disk_bytes);
+        if !tally.disk.holds(disk, disk_bound) {
+            tally.problem(format!("node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"));
+        }
+        let Some(memory) = nodes.process(id).and_then(memory) else { continue };
+        if !tally.memory.holds(memory, MEMORY_MAX) {
+            tally
+                .problem(format!("node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"));
+        }
+    }
+    for (id, counters) in nodes.counters().await {
+        if let Some((held, bound)) = excess_in_memory(&counters) {
+            tally.problem(format!(
+                "node {id} has {held} bytes of its map in memory, above the bound of {bound}"
+            ));
+        }
+    }
+    Ok(())
+}
+
+async fn all_statuses(nodes: &Nodes, patience: Duration) -> Result<BTreeMap<u64, NodeStatus>, Problem> {
+    let begun = Instant::now();
+    while begun.elapsed() < patience {
+        let statuses = nodes.statuses_after(begun.elapsed()).await;
+        if statuses.len() == nodes.running() {
+            return Ok(statuses);
+        }
+        sleep(POLL).await;
+    }
+    Err(format!("the nodes did not all report their status within {patience:?}"))
+}
+
+/// The total size of a directory's files. A file that is deleted meanwhile counts as 0.
+fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
+    let mut bytes = 0;
+    for file in std::fs::read_dir(dir)? {
+        match file?.metadata() {
+            Ok(metadata) => bytes += metadata.len(),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(bytes)
+}
+
+/// A process's peak resident memory, if the system reports it.
+fn memory(process: u32) -> Option<u64> {
+    let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
+    Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1_024)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_files_of_a_directory_count() {
+        let dir = tempfile::tempdir().expect("temporary directory");
+        for (name, bytes) in [("a", 1_000), ("b", 24)] {
+            std::fs::write(dir.path().join(name), vec![0; bytes]).expect("written");
+        }
+        assert_eq!(directory_bytes(dir.path()).expect("readable"), 1_024);
+        assert!(
+            directory_bytes(&dir.path().join("gone")).is_err(),
+            "what cannot be measured is within no bound"
+        );
+    }
+
+    #[test]
+    fn a_process_has_held_some_memory() {
+        assert!(memory(std::process::id()).is_some_and(|bytes| bytes > 1 << 20));
+    }
+}
