@@ -381,7 +381,7 @@ const FENCES: &[(&[&str], &[&str])] = &[
             "src/http/connections.rs",
             "src/redis/connection_limit.rs",
             "src/redis/scripts/budget.rs",
-            "src/cli/terminal/stderr.rs",
+            "src/cli/terminal/progress.rs",
             "benches/others/private-load",
             "tests/embedding/forks.rs",
             "tests/embedding/options.rs",
@@ -401,7 +401,6 @@ const FENCES: &[(&[&str], &[&str])] = &[
         &["src/source.rs", "src/cli/args/files.rs", "src/cli/commands/import/formats/round_trips.rs"],
     ),
     (&["humantime", "parse_size"], &["src/cli/args/duration.rs", "src/cli/args/size.rs"]),
-    (&["indicatif"], &["src/cli/commands/mapreduce"]),
     (
         &["clap", "clap_complete", "clap_mangen", "tracing_subscriber"],
         &["src/cli", "src/main.rs", "tests", "examples", "benches"],

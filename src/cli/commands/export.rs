@@ -18,8 +18,7 @@ use crate::cli::args::size;
 use crate::cli::args::spool;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, List, ListStyle};
-use crate::cli::terminal::progress::{Progress, Steps};
-use crate::cli::terminal::stderr::Live;
+use crate::cli::terminal::progress::{Progress, StatusLine, Steps};
 
 const HELP: &str = "\
 One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
@@ -194,7 +193,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
     };
     let mut list = List::new(ListStyle::JsonLines, "pairs");
     let index = source.index().await?;
-    let mut progress = Progress::new(Live::unless_printing());
+    let mut progress = Progress::new(StatusLine::unless_stdout_is_terminal());
     let (mut count, mut bytes, mut losses) = (0, 0, 0);
     let take = |item| {
         match item {

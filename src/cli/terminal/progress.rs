@@ -1,13 +1,14 @@
 //! Progress of slow commands on stderr: one line updated in place on a terminal, otherwise a new line every ten seconds.
 
 use std::convert::Infallible;
+use std::io::{self, IsTerminal};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use raftmap::backup;
+use raftmap::{backup, printable};
+use rustix::termios::tcgetwinsize;
 
-use super::output;
-use super::stderr::Live;
+use super::{output, stderr};
 use crate::cli::args::size;
 
 /// Delay before the first report, and the update interval on a terminal.
@@ -15,16 +16,57 @@ const INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reports when stderr is not a terminal.
 const LINES_APART: Duration = Duration::from_secs(10);
 
+/// Maximum width of the status line.
+const WIDTH_MAX: u16 = 79;
+const BAR_WIDTH: usize = 20;
+
+/// The one line on a terminal that is updated in place. It shows nothing if stderr is not a terminal.
+#[derive(Clone, Copy, Debug)]
+pub(in crate::cli) struct StatusLine {
+    pub(in crate::cli) is_enabled: bool,
+}
+
+impl StatusLine {
+    pub(in crate::cli) fn new() -> Self {
+        Self { is_enabled: io::stderr().is_terminal() }
+    }
+
+    /// Like [`Self::new`], but also disabled if stdout is a terminal, because results are printed there meanwhile.
+    pub(in crate::cli) fn unless_stdout_is_terminal() -> Self {
+        Self { is_enabled: io::stderr().is_terminal() && !io::stdout().is_terminal() }
+    }
+
+    /// Replaces the text, cut to the terminal's width: a line that wrapped could not be erased.
+    pub(in crate::cli) fn show(self, text: &str) {
+        if self.is_enabled {
+            let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
+            let width = if columns == 0 { WIDTH_MAX } else { (columns - 1).clamp(1, WIDTH_MAX) };
+            let text: String = printable::inline(text).chars().take(width.into()).collect();
+            stderr::say(format!("\r\x1b[K{text}").as_bytes());
+        }
+    }
+
+    /// Like [`Self::show`], after a bar that is filled to `done` of `total`.
+    pub(in crate::cli) fn show_with_bar(self, done: u64, total: u64, text: &str) {
+        let filled = (done.min(total) * BAR_WIDTH as u64 / total.max(1)) as usize;
+        self.show(&format!("{}{} {text}", "█".repeat(filled), "░".repeat(BAR_WIDTH - filled)));
+    }
+
+    pub(in crate::cli) fn clear(self) {
+        self.show("");
+    }
+}
+
 /// For work that reports its own progress. Dropping it clears the progress line.
 pub(in crate::cli) struct Progress {
-    live: Live,
+    status_line: StatusLine,
     begun: Instant,
     due: Duration,
 }
 
 impl Progress {
-    pub(in crate::cli) fn new(live: Live) -> Self {
-        Self { live, begun: Instant::now(), due: INTERVAL }
+    pub(in crate::cli) fn new(status_line: StatusLine) -> Self {
+        Self { status_line, begun: Instant::now(), due: INTERVAL }
     }
 
     /// Prints the current activity, if a report is due.
@@ -34,8 +76,8 @@ impl Progress {
             return;
         }
         let words = format!("raftmap: {} ({} s)", doing(), lasted.as_secs());
-        if self.live.is_seen() {
-            self.live.show(&words);
+        if self.status_line.is_enabled {
+            self.status_line.show(&words);
             self.due = lasted + INTERVAL;
         } else {
             output::note(&words);
@@ -46,7 +88,7 @@ impl Progress {
 
 impl Drop for Progress {
     fn drop(&mut self) {
-        self.live.clear();
+        self.status_line.clear();
     }
 }
 
@@ -102,7 +144,7 @@ pub(in crate::cli) fn amount(doing: &str, done: u64, total: Option<u64>) -> Stri
 }
 
 async fn tell(doing: impl AsyncFn() -> String) -> Infallible {
-    let mut progress = Progress::new(Live::new());
+    let mut progress = Progress::new(StatusLine::new());
     loop {
         tokio::time::sleep(INTERVAL).await;
         let words = doing().await;

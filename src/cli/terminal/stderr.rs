@@ -3,13 +3,12 @@
 //! Output is queued, and a thread writes it line by line. Lines that do not fit in the queue or cannot be written are dropped and
 //! counted. The count is reported once writing resumes. Messages and log events are made [`printable`] here.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use raftmap::printable;
-use rustix::termios::tcgetwinsize;
 
 use super::output::Patient;
 use super::wording::in_flags;
@@ -101,47 +100,6 @@ impl Write for Lines {
 /// A line feed within an event is escaped: what follows it would pass for another event.
 fn log_line(event: &str) -> String {
     format!("{}\n", printable::inline(&in_flags(event.strip_suffix('\n').unwrap_or(event))))
-}
-
-/// A status line that is updated in place. Disabled if stderr is not a terminal.
-#[derive(Clone, Copy, Debug)]
-pub(crate) struct Live(bool);
-
-/// Maximum width of the status line.
-const WIDTH: u16 = 79;
-
-/// Width of the status line on this terminal. A line that wrapped could not be erased.
-pub(crate) fn width() -> u16 {
-    let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
-    if columns == 0 { WIDTH } else { (columns - 1).clamp(1, WIDTH) }
-}
-
-impl Live {
-    pub(crate) fn new() -> Self {
-        Self(io::stderr().is_terminal())
-    }
-
-    /// Like [`Self::new`], but also disabled if stdout is a terminal, because results are printed there meanwhile.
-    pub(crate) fn unless_printing() -> Self {
-        Self(io::stderr().is_terminal() && !io::stdout().is_terminal())
-    }
-
-    /// Whether the status line is enabled.
-    pub(crate) fn is_seen(self) -> bool {
-        self.0
-    }
-
-    /// Replaces the text of the status line.
-    pub(crate) fn show(self, words: &str) {
-        if self.0 {
-            let words: String = printable::inline(words).chars().take(width().into()).collect();
-            say(format!("\r\x1b[K{words}").as_bytes());
-        }
-    }
-
-    pub(crate) fn clear(self) {
-        self.show("");
-    }
 }
 
 struct Queue {

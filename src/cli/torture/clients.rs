@@ -11,8 +11,9 @@ use raftmap::{Clerk, Command, Error, Written};
 
 use super::cluster::answers;
 use super::ledger::{Ledger, Unwritable};
-use super::screen::Screen;
 use crate::cli::random::Random;
+use crate::cli::terminal::output;
+use crate::cli::terminal::progress::StatusLine;
 
 /// The number of keys that clients append to at a time (here called logs).
 const LOGS: u64 = 3;
@@ -33,10 +34,14 @@ const AFTER_REFUSAL: Duration = Duration::from_millis(50);
 /// The pause between a client's operations in slow mode.
 const SLOW_PAUSE: Duration = Duration::from_millis(50);
 
+/// The update interval of the status line.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+
 /// What clients and faults share.
 pub(crate) struct Shared {
-    /// Also provides the run's clock.
-    pub(crate) screen: Screen,
+    /// The zero of the run's clock.
+    started: Instant,
+    pub(crate) status_line: StatusLine,
     /// While set, clients start no operations.
     stop: AtomicBool,
     /// Clients put large values, so that the Raft logs grow fast.
@@ -58,7 +63,8 @@ impl Shared {
     /// Starts the run's clock.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
-            screen: Screen::new(),
+            started: Instant::now(),
+            status_line: StatusLine::new(),
             stop: AtomicBool::new(true),
             large: AtomicBool::new(false),
             slow: AtomicBool::new(false),
@@ -72,7 +78,28 @@ impl Shared {
 
     /// Nanoseconds since the start of the run.
     pub(crate) fn now(&self) -> u64 {
-        u64::try_from(self.screen.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    /// Prints an event with the elapsed time, above the status line.
+    pub(crate) fn print_event(&self, text: &str) {
+        self.status_line.clear();
+        output::note(&format!("{:9.2} s  {text}", self.started.elapsed().as_secs_f64()));
+    }
+
+    /// Updates the status line for as long as it is polled. `over` is the part of `load` that had elapsed before this call.
+    pub(crate) async fn show_throughput<T>(&self, over: Duration, load: Duration) -> T {
+        let done = || (self.acked.load(Ordering::Relaxed), self.reads.load(Ordering::Relaxed));
+        let (begun, mut last, mut before) = (Instant::now(), Instant::now(), done());
+        loop {
+            tokio::time::sleep(REFRESH_INTERVAL).await;
+            let (acked, reads) = done();
+            let rate = (acked + reads - before.0 - before.1) as f64 / last.elapsed().as_secs_f64().max(0.001);
+            (before, last) = ((acked, reads), Instant::now());
+            let (at, of) = ((over + begun.elapsed()).as_secs(), load.as_secs());
+            self.status_line
+                .show(&format!("{at:3}/{of} s  {acked} writes acknowledged, {reads} reads, {rate:.0}/s"));
+        }
     }
 
     pub(crate) fn stop(&self) {

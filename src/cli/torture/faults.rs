@@ -259,7 +259,7 @@ impl<'a> Faults<'a> {
         }
         if !act.in_turn {
             let leads = leader.map_or("no leader".into(), |leader| format!("{leader} leads"));
-            self.shared.screen.tell(&format!("{act} ({leads})"));
+            self.shared.print_event(&format!("{act} ({leads})"));
             // A failover that overlaps another fault is not measured.
             let now = self.shared.now();
             self.tally.falls.iter_mut().for_each(|fall| fall.until = fall.until.min(now));

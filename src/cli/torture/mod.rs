@@ -16,7 +16,6 @@ mod network;
 mod plan;
 pub(crate) mod report;
 pub(crate) mod run;
-mod screen;
 mod settings;
 mod slips;
 pub(crate) mod tally;

@@ -99,7 +99,7 @@ impl Play {
 
     /// Kills all nodes and returns the report, even if the run was cancelled.
     pub(crate) async fn end(mut self) -> Report {
-        self.shared.screen.clear();
+        self.shared.status_line.clear();
         if let Some(nodes) = &mut self.nodes {
             let _killed_on_drop = tokio::time::timeout(KILL_WAIT, nodes.kill_all()).await;
         }
@@ -112,9 +112,9 @@ impl Play {
 
     async fn phases(&mut self) -> Result<(), Problem> {
         let cannot = |error: &dyn std::error::Error| format!("cannot start: {}", chain(error));
-        let (seed, screen) = (self.report.seed, self.shared.screen);
+        let (seed, status_line) = (self.report.seed, self.shared.status_line);
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
-        screen.now(&format!("starting {} nodes", self.report.nodes));
+        status_line.show(&format!("starting {} nodes", self.report.nodes));
         let nodes = Nodes::new(&self.course.dir, self.report.nodes).map_err(|error| cannot(&error))?;
         let nodes = self.nodes.insert(match self.report.is_large {
             true => nodes.with_settings(&SERVE_LARGE).on_machines(seed),
@@ -125,7 +125,8 @@ impl Play {
             false => Network::direct(),
         };
         let leader = bootstrap(nodes, &mut self.report, SETTLE_TIMEOUT).await?;
-        screen.tell(&format!("node {leader} leads; seed {seed}, in {}", self.course.dir.display()));
+        self.shared
+            .print_event(&format!("node {leader} leads; seed {seed}, in {}", self.course.dir.display()));
         let plan = match self.course.kill_every {
             Some(every) => Plan::of_kills(seed, nodes.ids(), every),
             None => Plan::new(seed, nodes.ids(), &self.report.asked),
@@ -136,14 +137,14 @@ impl Play {
         let mut workload =
             workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
         if self.report.is_large {
-            screen.now("making the map outgrow the nodes' memory");
+            status_line.show("making the map outgrow the nodes' memory");
             let clerk =
                 Clerk::connect(&addresses, &ConnectOptions::default()).map_err(|error| cannot(&error))?;
             workload.bulk = Some(Bulk::load(&clerk, seed, &self.shared).await?);
             self.report.tally.tables.look(nodes).await;
         }
         let ended = self.cycles(workload).await;
-        screen.now("checking");
+        status_line.show("checking");
         let written = finish(ledger_thread).await;
         self.report.tally.audited = self.shared.audited.load(Ordering::Relaxed);
         self.verify().await;
@@ -187,7 +188,7 @@ impl Play {
         length: Duration,
         left: Duration,
     ) -> Result<(), Problem> {
-        let (screen, shared, load) = (self.shared.screen, self.shared.clone(), self.course.load);
+        let (status_line, shared, load) = (self.shared.status_line, self.shared.clone(), self.course.load);
         let working = workload.begin(cycle, SETTLE_TIMEOUT);
         let bulk = workload.bulk.take().map(Bulk::work);
         let (begun, ends) = (Instant::now(), self.course.kill_every.is_some());
@@ -203,12 +204,12 @@ impl Play {
         };
         let healed = tokio::select! {
             healed = self.strike_and_heal(workload.plan.slips(), acts, length) => healed,
-            never = screen.follow(&shared, load.saturating_sub(left), load) => never,
+            never = shared.show_throughput(load.saturating_sub(left), load) => never,
             never = stopping => never,
         };
         shared.stop();
         let since = Instant::now();
-        screen.now("healed; resolving unknown outcomes and checking");
+        status_line.show("healed; resolving unknown outcomes and checking");
         let tally = &mut self.report.tally;
         tally.load += begun.elapsed().min(length);
         let healed = tally.went_well(healed);
@@ -219,7 +220,7 @@ impl Play {
         let built = self.report.tally.went_well(bulk) && built;
         let acknowledged = self.count(&history);
         let (rested, verdict) = self.judge(&mut workload.auditor, history, since).await?;
-        screen.tell(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
+        self.shared.print_event(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
         match healed && built && rested && verdict.is_clean() {
             true => Ok(()),
             false => Err(format!("cycle {cycle} failed its checks")),

@@ -27,8 +27,7 @@ use crate::cli::args::cluster::Cluster;
 use crate::cli::args::files::Text;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress::Progress;
-use crate::cli::terminal::stderr::Live;
+use crate::cli::terminal::progress::{Progress, StatusLine};
 
 /// Maximum pairs per batch.
 const AT_ONCE: usize = 256;
@@ -113,7 +112,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);
     let mut done = Done::default();
-    let mut progress = Progress::new(Live::new());
+    let mut progress = Progress::new(StatusLine::new());
     let mut first = 1;
     while let Some(batch) = batches.recv().await {
         // Before the pairs are put, so that no concurrent `insert` can replace one of them.

@@ -14,8 +14,7 @@ use super::versions::{Versions, inserted_at};
 use super::{Args, Source};
 use crate::cli::args::files::{self, Text};
 use crate::cli::exit::{Exit, Failure};
-use crate::cli::terminal::progress::Progress;
-use crate::cli::terminal::stderr::Live;
+use crate::cli::terminal::progress::{Progress, StatusLine};
 
 impl Args {
     /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
@@ -78,7 +77,7 @@ impl Args {
         limits: &Limits,
         duplicates: &mut Duplicates,
     ) -> Result<(End, Option<u64>), Failure> {
-        let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(Live::new()), None);
+        let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(StatusLine::new()), None);
         let (rights, mut exit) = (self.cluster.rights(), Exit::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
             let Pair { line, ref key, ref value, .. } = pair;

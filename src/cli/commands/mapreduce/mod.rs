@@ -8,14 +8,15 @@ use std::time::{Duration, Instant};
 
 use raftmap::mapreduce::{self, Error, Job, Program, Progress, Workers};
 use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
+use tokio::sync::watch;
 
 use self::node::OwnNode;
-use self::view::View;
 use crate::cli::args::commas::{Items, items};
 use crate::cli::args::members::parse_server;
 use crate::cli::args::{duration, size, standalone};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::Style;
+use crate::cli::terminal::progress::StatusLine;
 use crate::cli::terminal::signals;
 
 // No line breaks within paragraphs: clap wraps to the terminal's width.
@@ -160,12 +161,14 @@ impl Cluster {
 }
 
 impl Resources {
-    fn workers(&self, view: &View) -> Workers {
+    /// The workers, and the receiver of their progress.
+    fn workers(&self) -> (Workers, watch::Receiver<Progress>) {
+        let (sender, updates) = watch::channel(Progress::default());
         let mut workers = Workers::default();
         workers.count = self.workers.map_or(workers.count, usize::from);
         workers.memory = self.memory as usize;
-        workers.progress = Some(view.sender());
-        workers
+        workers.progress = Some(sender);
+        (workers, updates)
     }
 }
 
@@ -174,13 +177,12 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         Command::Run(args) => args.run(style).await,
         Command::Work(args) => {
             let clerk = args.cluster.connect()?;
-            let view = View::new();
-            let workers = args.resources.workers(&view);
+            let (workers, updates) = args.resources.workers();
             let program = match args.map.zip(args.reduce) {
                 Some((map, reduce)) => Program::commands(map, reduce),
                 None => mapreduce::commands_of(&clerk, &args.job).await.map_err(refused)?,
             };
-            follow(&view, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers)).await
+            follow(updates, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers)).await
         }
         Command::Status(args) => {
             let jobs =
@@ -196,11 +198,11 @@ impl Run {
         let mut job = Job::new(self.files, self.out);
         job.name = self.job.unwrap_or(job.name);
         (job.reducers, job.split, job.patience) = (self.reducers, self.split, self.task_timeout);
-        let (view, program) = (View::new(), Program::commands(self.map, self.reduce));
-        let mut workers = self.resources.workers(&view);
+        let program = Program::commands(self.map, self.reduce);
+        let (mut workers, updates) = self.resources.workers();
         if !self.cluster.servers.is_empty() {
             let clerk = self.cluster.connect()?;
-            return follow(&view, &workers, style, mapreduce::run(&clerk, &job, program, &workers)).await;
+            return follow(updates, &workers, style, mapreduce::run(&clerk, &job, program, &workers)).await;
         }
         if self.cluster.cluster_id.is_some() {
             return Err(Failure::usage(
@@ -210,7 +212,7 @@ impl Run {
         let node = OwnNode::start(&job).await?;
         workers.alone = true;
         let ended = tokio::select! {
-            ended = follow(&view, &workers, style, mapreduce::run(node.clerk(), &job, program, &workers)) => ended,
+            ended = follow(updates, &workers, style, mapreduce::run(node.clerk(), &job, program, &workers)) => ended,
             failure = node.failed() => Err(failure),
         };
         node.stop().await;
@@ -220,25 +222,25 @@ impl Run {
 
 /// Shows a job's progress until it finishes or a stop signal arrives.
 async fn follow(
-    view: &View,
+    updates: watch::Receiver<Progress>,
     workers: &Workers,
     style: Style,
     job: impl Future<Output = Result<Progress, Error>>,
 ) -> Outcome {
     let asked = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
-    let (begun, mut job) = (Instant::now(), std::pin::pin!(job));
+    let (begun, status_line, mut job) = (Instant::now(), StatusLine::new(), std::pin::pin!(job));
     let ended = tokio::select! {
         ended = &mut job => ended,
-        never = view.follow() => match never {},
+        never = view::show_progress(updates, status_line) => match never {},
         signal = asked => {
-            view.finish();
+            status_line.clear();
             signals::end_at_once();
             workers.stop();
             let _cut_off = tokio::time::timeout(LEAVE_MAX, job).await;
             return Err(Failure::not_done(format!("stopped by {signal}: run the same command again to resume the job")));
         }
     };
-    view.finish();
+    status_line.clear();
     let progress = ended.map_err(refused)?;
     signals::end_at_once();
     style.print(|| view::end(&progress, begun.elapsed()), || view::end_json(&progress, begun.elapsed()))?;

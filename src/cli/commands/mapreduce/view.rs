@@ -1,121 +1,37 @@
-//! A job's progress on stderr: a progress bar on a terminal, otherwise an occasional line.
+//! A job's progress and results, as text and as JSON.
 
-use std::io;
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
 
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle, TermLike};
 use raftmap::mapreduce::{Progress, Stage, Tally};
 use serde_json::{Value, json};
-use tokio::sync::watch::{self, Receiver, Sender};
+use tokio::sync::watch::Receiver;
 
 use crate::cli::terminal::output;
-use crate::cli::terminal::stderr::{self, Live, say};
+use crate::cli::terminal::progress::StatusLine;
 
-/// Minimum interval between progress lines.
-const LINES: Duration = Duration::from_secs(1);
+/// Minimum interval between progress lines when stderr is not a terminal.
+const LINE_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct View {
-    /// `None` unless stderr is a terminal.
-    bar: Option<ProgressBar>,
-    sender: Sender<Progress>,
-    progress: Receiver<Progress>,
-}
-
-impl View {
-    pub(super) fn new() -> Self {
-        let (sender, progress) = watch::channel(Progress::default());
-        let bar = Live::new().is_seen().then(|| {
-            let bar =
-                ProgressBar::with_draw_target(Some(0), ProgressDrawTarget::term_like(Box::new(Terminal)));
-            // The template is a constant. Should it be invalid, fall back to the plain bar.
-            match ProgressStyle::with_template("{bar:20} {wide_msg}") {
-                Ok(style) => bar.with_style(style),
-                Err(_) => bar,
-            }
-        });
-        Self { bar, sender, progress }
-    }
-
-    pub(super) fn sender(&self) -> Sender<Progress> {
-        self.sender.clone()
-    }
-
-    /// Displays progress updates for as long as it is polled.
-    pub(super) async fn follow(&self) -> std::convert::Infallible {
-        let mut progress = self.progress.clone();
-        let (mut said, mut at) = (String::new(), None::<Instant>);
-        while progress.changed().await.is_ok() {
-            let progress = progress.borrow_and_update().clone();
-            let words = words(&progress);
-            if let Some(bar) = &self.bar {
-                bar.set_length((progress.maps.all + progress.reduces.all).into());
-                bar.set_message(words);
-                bar.set_position((progress.maps.done + progress.reduces.done).into());
-            } else if words != said && at.is_none_or(|at| at.elapsed() >= LINES) {
-                output::note(&format!("raftmap: {words}"));
-                (said, at) = (words, Some(Instant::now()));
-            }
+/// Shows each update for as long as it is polled: as a bar on a terminal, otherwise as an occasional line.
+pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: StatusLine) -> Infallible {
+    let (mut printed, mut printed_at) = (String::new(), None::<Instant>);
+    while updates.changed().await.is_ok() {
+        let progress = updates.borrow_and_update().clone();
+        let text = words(&progress);
+        if status_line.is_enabled {
+            let (maps, reduces) = (&progress.maps, &progress.reduces);
+            status_line.show_with_bar(
+                (maps.done + reduces.done).into(),
+                (maps.all + reduces.all).into(),
+                &text,
+            );
+        } else if text != printed && printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL) {
+            output::note(&format!("raftmap: {text}"));
+            (printed, printed_at) = (text, Some(Instant::now()));
         }
-        std::future::pending().await
     }
-
-    /// Clears the progress bar.
-    pub(super) fn finish(&self) {
-        self.bar.iter().for_each(ProgressBar::finish_and_clear);
-    }
-}
-
-/// A terminal that writes through the stderr queue, so that drawing never blocks.
-#[derive(Debug)]
-struct Terminal;
-
-impl Terminal {
-    /// Moves the cursor with an ANSI escape sequence.
-    fn go(steps: usize, direction: char) -> io::Result<()> {
-        if steps > 0 {
-            say(format!("\x1b[{steps}{direction}").as_bytes());
-        }
-        Ok(())
-    }
-}
-
-impl TermLike for Terminal {
-    fn width(&self) -> u16 {
-        stderr::width()
-    }
-
-    fn move_cursor_up(&self, lines: usize) -> io::Result<()> {
-        Self::go(lines, 'A')
-    }
-
-    fn move_cursor_down(&self, lines: usize) -> io::Result<()> {
-        Self::go(lines, 'B')
-    }
-
-    fn move_cursor_right(&self, columns: usize) -> io::Result<()> {
-        Self::go(columns, 'C')
-    }
-
-    fn move_cursor_left(&self, columns: usize) -> io::Result<()> {
-        Self::go(columns, 'D')
-    }
-
-    fn write_line(&self, text: &str) -> io::Result<()> {
-        self.write_str(&format!("{text}\n"))
-    }
-
-    fn write_str(&self, text: &str) -> io::Result<()> {
-        say(text.as_bytes());
-        Ok(())
-    }
-
-    fn clear_line(&self) -> io::Result<()> {
-        self.write_str("\r\x1b[2K")
-    }
-
-    fn flush(&self) -> io::Result<()> {
-        Ok(())
-    }
+    std::future::pending().await
 }
 
 fn words(progress: &Progress) -> String {

@@ -131,7 +131,7 @@ impl Faults<'_> {
             self.active.remove(&Kind::Damage);
             return Ok(());
         };
-        self.shared.screen.tell(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
+        self.shared.print_event(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
         self.tally.tables.damaged += 1;
         let since = Instant::now();
         self.damage = Some(Damage { node, sort, table, said_before, since, is_found: false, wanted: None });
@@ -159,7 +159,7 @@ impl Faults<'_> {
         }
         // A merge or a leader's snapshot can replace a table without reading the damaged bytes.
         let how = if damage.is_found { "repaired" } else { "replaced the table without noticing" };
-        self.shared.screen.tell(&format!("node {node} has {how} after {} ms", since.elapsed().as_millis()));
+        self.shared.print_event(&format!("node {node} has {how} after {} ms", since.elapsed().as_millis()));
     }
 
     /// Whether the node votes with its present data directory, and applies entries.

@@ -26,7 +26,7 @@ pub(super) struct Killed {
 impl Faults<'_> {
     /// Reports a kill, and schedules the restart for after `down`.
     pub(super) fn see_off(&mut self, node: u64, led: bool, down: Duration) {
-        self.shared.screen.tell(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
+        self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
         let killed = Killed { node, at, down, leaderless: led, started: None, wanted: None };
         self.plan(at + LOOK, Step::SeeBack(killed));
@@ -47,7 +47,7 @@ impl Faults<'_> {
         let leader = leader(statuses.values());
         if let Some(leader) = leader.filter(|_| killed.leaderless) {
             let after = at.elapsed().as_millis();
-            self.shared.screen.tell(&format!("node {} leads after {after} ms", leader.id));
+            self.shared.print_event(&format!("node {} leads after {after} ms", leader.id));
             killed.leaderless = false;
         }
         if let Some(started) = killed.started {
@@ -57,7 +57,7 @@ impl Faults<'_> {
                 let (down, back) = ((started - at).as_millis(), started.elapsed().as_millis());
                 let words =
                     format!("restarted node {node} after {down} ms; it has caught up {back} ms later");
-                self.shared.screen.tell(&words);
+                self.shared.print_event(&words);
                 self.active.remove(&Kind::Kill);
                 return Ok(());
             }

@@ -91,8 +91,7 @@ impl Faults<'_> {
         let Refill { node, sort, since, .. } = refill;
         if self.members().await.is_some_and(|members| refill.is_done(&members)) {
             self.shared
-                .screen
-                .tell(&format!("node {node} votes again after {} ms", since.elapsed().as_millis()));
+                .print_event(&format!("node {node} votes again after {} ms", since.elapsed().as_millis()));
             self.refill = None;
             self.active.remove(&sort.kind());
             self.took_hold(sort);

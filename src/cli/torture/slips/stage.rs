@@ -63,7 +63,7 @@ impl<'a> Stage<'a> {
     pub(crate) async fn play(mut self, slip: Slip, order: &[u64]) -> Result<(), Problem> {
         self.shared.go_slowly(true);
         self.serves().await?;
-        self.shared.screen.tell(&format!("{}, order {order:?}", Sort::Slip(slip)));
+        self.shared.print_event(&format!("{}, order {order:?}", Sort::Slip(slip)));
         self.tally.begun += 1;
         fs::create_dir_all(&self.aside).map_err(cannot("make a directory"))?;
         let played = self.script(slip, order).await;
