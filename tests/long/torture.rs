@@ -8,7 +8,7 @@ use support::{Running, eventually_blocking, pause_blocking};
 
 #[test]
 fn torture_injects_every_operator_mistake_and_no_write_is_lost() {
-    let json = torture_passes(3, "--clients 1 --faults slip --seed 2");
+    let json = torture_passes(3, "--clients 1 --faults operator --seed 2");
     let slips = json["slips"].as_object().unwrap();
     assert!(slips.len() == 10 && slips.values().all(|count| *count == 1), "{json}");
     assert!(json["bootstrap"] == "init" && json["cluster_id"].is_string(), "{json}");

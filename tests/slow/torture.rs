@@ -202,7 +202,7 @@ fn torture_refuses_invalid_arguments_with_an_explanation() {
         (&["--clients", "0"], "0 is not in 1..=64"),
         (
             &["--faults", "fire"],
-            "[possible values: kill, stop, partition, disk, wipe, replace, slip, damage]",
+            "[possible values: kill, stop, partition, disk, wipe, replace, operator, damage]",
         ),
         (&["--faults", "kill,kill"], "name each once"),
         (&["--history", &ledger], "exists: name a new file"),

@@ -19,7 +19,8 @@ pub(crate) enum Kind {
     /// A member's machine is lost permanently, and replaced by a new one
     Replace,
     /// Operator mistakes with volumes, copies, addresses and command lines
-    Slip,
+    #[value(alias = "slip")]
+    Operator,
     /// Bytes of a member's table are flipped; implies --large
     Damage,
 }
@@ -33,9 +34,14 @@ impl Kind {
         Self::Disk,
         Self::Wipe,
         Self::Replace,
-        Self::Slip,
+        Self::Operator,
         Self::Damage,
     ];
+
+    /// The name in reports and tally files, which is that of release 0.3.0.
+    pub(crate) fn json_name(self) -> String {
+        if self == Self::Operator { "slip".into() } else { self.to_string() }
+    }
 
     /// Whether this fault destroys a member's data directory, or may make the member give it up.
     pub(crate) fn loses_disks(self) -> bool {
@@ -60,7 +66,7 @@ impl fmt::Display for Kind {
             Self::Disk => "disk",
             Self::Wipe => "wipe",
             Self::Replace => "replace",
-            Self::Slip => "slip",
+            Self::Operator => "operator",
             Self::Damage => "damage",
         })
     }
@@ -99,7 +105,7 @@ pub(crate) enum Sort {
     DamageRunning,
     DamageLeader,
     DamageStopped,
-    Slip(Slip),
+    Operator(Slip),
 }
 
 /// An operator mistake.
@@ -215,8 +221,14 @@ impl Sort {
             Self::DamageRunning => (Kind::Damage, "running"),
             Self::DamageLeader => (Kind::Damage, "leader"),
             Self::DamageStopped => (Kind::Damage, "stopped"),
-            Self::Slip(slip) => (Kind::Slip, slip.name()),
+            Self::Operator(slip) => (Kind::Operator, slip.name()),
         }
+    }
+
+    /// The name in a JSON report.
+    pub(crate) fn json_name(self) -> String {
+        let (kind, name) = self.name();
+        format!("{} {}", kind.json_name(), name.replace('_', " "))
     }
 
     pub(crate) fn kind(self) -> Kind {
@@ -226,7 +238,7 @@ impl Sort {
     /// All variants of `kinds` that apply to this many nodes. A ring of three is fully connected, so it is left out.
     pub(crate) fn of(kinds: &BTreeSet<Kind>, nodes: u64) -> Vec<Self> {
         let can_be = |sort: &Self| kinds.contains(&sort.kind()) && (*sort != Self::Ring || nodes > 3);
-        Self::TIMED.into_iter().chain(Slip::ALL.map(Self::Slip)).filter(can_be).collect()
+        Self::TIMED.into_iter().chain(Slip::ALL.map(Self::Operator)).filter(can_be).collect()
     }
 
     /// Whether this variant targets the leader.

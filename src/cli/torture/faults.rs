@@ -249,7 +249,7 @@ impl<'a> Faults<'a> {
         let may_begin = match act.sort.kind() {
             Kind::Wipe | Kind::Replace => self.may_lose(act.sort, leader).await,
             Kind::Damage => self.may_damage(&act, leader).await?,
-            Kind::Kill | Kind::Stop | Kind::Partition | Kind::Disk | Kind::Slip => {
+            Kind::Kill | Kind::Stop | Kind::Partition | Kind::Disk | Kind::Operator => {
                 !act.in_turn || leader.is_some()
             }
         };
@@ -280,7 +280,7 @@ impl<'a> Faults<'a> {
             Kind::Disk => self.begin_full(&act, leader, end),
             Kind::Wipe | Kind::Replace => self.begin_loss(act, leader).await,
             Kind::Damage => self.begin_damage(&act, leader).await,
-            Kind::Slip => Err(format!("`{}` was planned among other faults", act.sort)),
+            Kind::Operator => Err(format!("`{}` was planned among other faults", act.sort)),
         }
     }
 

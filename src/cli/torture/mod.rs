@@ -56,8 +56,8 @@ effect exactly once. Needs no privileges: built-in UDP relays cut links (also on
 reorder datagrams, and `serve --disk-quota` makes disks full. With `wipe` and `replace`, one member at a time loses its
 data directory or its machine permanently, and is rebuilt from the others.
 
-With `slip`, each cycle starts with an operator mistake: unmounted volumes, a repeated `init`, clones running elsewhere,
-and others. This adds to the run time. With `slip` alone, each cycle plays all ten mistakes, which takes over a minute.
+With `operator`, each cycle starts with an operator mistake: unmounted volumes, a repeated `init`, clones running elsewhere,
+and others. This adds to the run time. With `operator` alone, each cycle plays all ten mistakes, which takes over a minute.
 An even seed bootstraps the cluster with --join and `init`, an odd one with --peers.
 
 With --large, the nodes get little and unequal memory, and the map outgrows it: most nodes keep it in tables on disk.
@@ -77,8 +77,8 @@ Examples:
   raftmap torture --nodes 5 --minutes 30 --clients 16 --history history.jsonl --json
   raftmap torture --faults kill,partition --seed 7
   raftmap torture --faults kill,wipe,replace --minutes 10
-  raftmap torture --large --faults kill,stop,partition,disk,wipe,replace,slip,damage --minutes 20
-  raftmap torture --faults slip --minutes 1
+  raftmap torture --large --faults kill,stop,partition,disk,wipe,replace,operator,damage
+  raftmap torture --faults operator --minutes 1
   for run in 1 2 3; do raftmap torture --minutes 30 --tally tally.json; done";
 
 /// Run a cluster under every fault that needs no privileges, and check for lost or duplicated writes and stale reads.
@@ -94,7 +94,7 @@ pub(crate) struct Args {
     /// Number of clients, each with one operation in flight
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
-    /// Faults to inject. Default: kill, stop, partition and disk, plus slip in a run of a minute or more, and damage with --large
+    /// Faults to inject. Default: kill, stop, partition and disk, plus operator in a run of a minute or more, and damage with --large
     #[arg(long, value_parser = kinds(), value_delimiter = ',')]
     faults: Vec<Option<Kind>>,
     /// Make the map outgrow the nodes' memory
@@ -147,7 +147,7 @@ impl Args {
     fn asked(&self) -> Result<BTreeSet<Kind>, Failure> {
         if self.faults.is_empty() {
             let (slip, damage) =
-                ((self.minutes >= SLIPS_FROM).then_some(Kind::Slip), self.large.then_some(Kind::Damage));
+                ((self.minutes >= SLIPS_FROM).then_some(Kind::Operator), self.large.then_some(Kind::Damage));
             return Ok(USUAL.into_iter().chain(slip).chain(damage).collect());
         }
         let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
@@ -246,6 +246,14 @@ async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn slip_is_an_alias_of_the_operator_fault() {
+        let command = clap::Command::new("torture");
+        for name in ["slip", "operator"] {
+            assert_eq!(kinds().parse_ref(&command, None, name.as_ref()).ok(), Some(Some(Kind::Operator)));
+        }
+    }
 
     #[test]
     fn minutes_may_be_parts_of_one() {

@@ -123,9 +123,9 @@ const CYCLE: (Duration, Duration) = (Duration::from_secs(20), Duration::from_sec
 impl Plan {
     pub(crate) fn new(seed: u64, nodes: Vec<u64>, kinds: &BTreeSet<Kind>) -> Self {
         let mut sorts = Sort::of(kinds, nodes.len() as u64);
-        sorts.retain(|sort| sort.kind() != Kind::Slip);
+        sorts.retain(|sort| sort.kind() != Kind::Operator);
         let slips = Slips { random: Random::branch(seed, u64::MAX - 2), bag: Vec::new() };
-        let slips = kinds.contains(&Kind::Slip).then_some(slips);
+        let slips = kinds.contains(&Kind::Operator).then_some(slips);
         let random = Random::branch(seed, u64::MAX);
         let mut plan = Self { random, nodes, sorts, bag: Vec::new(), beat: None, slips };
         plan.refill();
@@ -231,7 +231,7 @@ impl Plan {
             Kind::Partition => (length / 20, length / 5),
             Kind::Damage => (length / 10, length / 6),
             Kind::Disk => (length / 6, length / 4),
-            Kind::Wipe | Kind::Replace | Kind::Slip => (length / 4, length / 3),
+            Kind::Wipe | Kind::Replace | Kind::Operator => (length / 4, length / 3),
         };
         self.between(least.min(LASTS_MAX), most.min(LASTS_MAX))
     }
@@ -325,13 +325,13 @@ mod tests {
     fn every_slip_comes_in_its_turn_and_changes_no_other_fault() {
         let all = BTreeSet::from(Slip::ALL);
         let (mut without, mut seen) = (plan(5, 3), BTreeSet::new());
-        let mut with = Plan::new(5, vec![1, 2, 3], &kinds().into_iter().chain([Kind::Slip]).collect());
+        let mut with = Plan::new(5, vec![1, 2, 3], &kinds().into_iter().chain([Kind::Operator]).collect());
         for _ in &all {
             seen.extend(with.slips().into_iter().map(|(slip, _)| slip));
             assert_eq!((with.cycle(LONG), Vec::new()), (without.cycle(LONG), without.slips()));
         }
         assert_eq!(seen, all);
-        let mut alone = Plan::new(5, vec![1, 2, 3], &[Kind::Slip].into());
+        let mut alone = Plan::new(5, vec![1, 2, 3], &[Kind::Operator].into());
         assert_eq!(alone.slips().into_iter().map(|(slip, _)| slip).collect::<BTreeSet<_>>(), all);
         assert_eq!(alone.cycle(LONG), (Vec::new(), Duration::ZERO));
     }

@@ -114,11 +114,12 @@ impl Report {
 
     /// Whether enough faults ran to expect every variant of this kind. Slips cannot miss, so one round is enough for them.
     fn had_its_rounds(&self, kind: Kind) -> bool {
-        let slips = self.tally.fired_of(Kind::Slip);
-        if kind == Kind::Slip {
+        let slips = self.tally.fired_of(Kind::Operator);
+        if kind == Kind::Operator {
             return slips >= Slip::ALL.len() as u64;
         }
-        let sorts = Sort::of(&self.asked, self.nodes).into_iter().filter(|sort| sort.kind() != Kind::Slip);
+        let sorts =
+            Sort::of(&self.asked, self.nodes).into_iter().filter(|sort| sort.kind() != Kind::Operator);
         self.tally.begun >= slips + ROUNDS_ENOUGH * sorts.count() as u64
     }
 
@@ -151,7 +152,7 @@ impl Report {
             "seed": self.seed,
             "nodes": self.nodes,
             "clients": self.clients,
-            "faults": self.asked.iter().map(Kind::to_string).collect::<Vec<_>>(),
+            "faults": self.asked.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
             "tables": self.is_large.then(|| tally.tables.json()),
             "bootstrap": if self.line == Line::Join { "init" } else { "peers" },
             "cluster_id": tally.cluster_id.map(|id| id.to_string()),
@@ -172,7 +173,7 @@ impl Report {
         };
         json!({
             "faults_begun": tally.begun,
-            "never_fired": self.never_fired().iter().map(Sort::to_string).collect::<Vec<_>>(),
+            "never_fired": self.never_fired().into_iter().map(Sort::json_name).collect::<Vec<_>>(),
             "kills": by_sort(Kind::Kill),
             "processes_killed": tally.processes_killed,
             "restarts": tally.restarts,
@@ -182,7 +183,7 @@ impl Report {
             "disk_full": by_sort(Kind::Disk),
             "wiped": by_sort(Kind::Wipe),
             "replaced": by_sort(Kind::Replace),
-            "slips": by_sort(Kind::Slip),
+            "slips": by_sort(Kind::Operator),
             "damage": by_sort(Kind::Damage),
             "refused_starts": tally.refused_starts,
             "datagrams": {
@@ -452,14 +453,16 @@ mod tests {
     #[test]
     fn slips_that_never_took_hold_are_missed() {
         let with = |report: &mut Report, count| {
-            report.asked.insert(Kind::Slip);
-            report.tally.fired.insert(Sort::Slip(Slip::Unmounted), count);
+            report.asked.insert(Kind::Operator);
+            report.tally.fired.insert(Sort::Operator(Slip::Unmounted), count);
         };
-        not_passed(|report| with(report, 0), "no fault of the kind `slip` took effect");
-        not_passed(|report| with(report, 10), "`slip init again` never took effect");
+        not_passed(|report| with(report, 0), "no fault of the kind `operator` took effect");
+        not_passed(|report| with(report, 10), "`operator init again` never took effect");
         let mut short = well();
         with(&mut short, 1);
         assert!(short.passed(), "{short}");
+        assert_eq!(short.json()["faults"][4], "slip");
+        assert!(short.json()["never_fired"].as_array().is_some_and(|all| all.contains(&json!("slip stray"))));
         assert_eq!(
             (&short.json()["slips"]["unmounted"], &short.json()["slips"]["stray"]),
             (&json!(1), &json!(0))

@@ -241,7 +241,7 @@ impl Play {
             nodes.ids().into_iter().for_each(|id| network.tell(nodes, id));
             let played =
                 Stage::new(nodes, &self.shared, tally, line, SETTLE_TIMEOUT).play(slip, &order).await;
-            played.map_err(|problem| format!("{}: {problem}", Sort::Slip(slip)))?;
+            played.map_err(|problem| format!("{}: {problem}", Sort::Operator(slip)))?;
         }
         let mut faults = Faults::new(nodes, network, &self.shared, tally);
         let struck = faults.run(acts, length, &mut self.stop).await;

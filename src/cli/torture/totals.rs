@@ -97,7 +97,7 @@ impl Totals {
         self.processes_killed += tally.processes_killed;
         for (sort, count) in &tally.fired {
             let (kind, name) = sort.name();
-            *self.faults.entry(kind.to_string()).or_default().entry(name.to_owned()).or_default() += count;
+            *self.faults.entry(kind.json_name()).or_default().entry(name.to_owned()).or_default() += count;
         }
         self.operations += tally.operations();
         self.acknowledged += tally.acknowledged_writes;
@@ -122,7 +122,7 @@ impl Totals {
     }
 
     fn fired(&self, kind: Kind) -> u64 {
-        self.faults.get(&kind.to_string()).map_or(0, |sorts| sorts.values().sum())
+        self.faults.get(&kind.json_name()).map_or(0, |sorts| sorts.values().sum())
     }
 }
 
@@ -136,7 +136,7 @@ impl fmt::Display for Totals {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),
         };
-        let slips = if slips == 0 { String::new() } else { format!(", {slips} slips") };
+        let slips = if slips == 0 { String::new() } else { format!(", {slips} operator mistakes") };
         let damaged = if damaged == 0 { String::new() } else { format!(", {damaged} damaged tables") };
         writeln!(
             f,

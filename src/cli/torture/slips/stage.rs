@@ -63,14 +63,14 @@ impl<'a> Stage<'a> {
     pub(crate) async fn play(mut self, slip: Slip, order: &[u64]) -> Result<(), Problem> {
         self.shared.go_slowly(true);
         self.serves().await?;
-        self.shared.print_event(&format!("{}, order {order:?}", Sort::Slip(slip)));
+        self.shared.print_event(&format!("{}, order {order:?}", Sort::Operator(slip)));
         self.tally.begun += 1;
         fs::create_dir_all(&self.aside).map_err(cannot("make a directory"))?;
         let played = self.script(slip, order).await;
         played.and(self.put_back().await)?;
         self.serves().await?;
         self.check_value(&self.clerk()?, ALIEN_KEY, None).await?;
-        *self.tally.fired.entry(Sort::Slip(slip)).or_default() += 1;
+        *self.tally.fired.entry(Sort::Operator(slip)).or_default() += 1;
         self.shared.go_slowly(false);
         remove(&self.aside)
     }
