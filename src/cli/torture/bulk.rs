@@ -12,10 +12,10 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::clients::Shared;
-use super::cluster::answers;
+use super::cluster::outcomes;
 use super::large::TableUse;
 use super::settings::{BULK_KEYS, BULK_VALUE_MAX, SETTLE_TIMEOUT};
-use super::tally::Problem;
+use super::stats::Problem;
 use crate::cli::random::Random;
 
 const WRITERS: u64 = 4;
@@ -229,7 +229,7 @@ async fn send(clerk: &Clerk, shared: &Shared, number: u64, stamp: Stamp) -> raft
         (!is_over).then_some(DEADLINE)
     };
     match clerk.write(command).await {
-        Err(Error::Unknown(pending)) => answers::resolve(pending, more).await,
+        Err(Error::Unknown(pending)) => outcomes::resolve(pending, more).await,
         known => known,
     }
 }

@@ -9,7 +9,7 @@ use raftmap::check::{Call, Content, History, Operation, Outcome};
 use raftmap::lines;
 use raftmap::{Clerk, Command, Error, Written};
 
-use super::cluster::answers;
+use super::cluster::outcomes;
 use super::ledger::{Ledger, Unwritable};
 use crate::cli::random::Random;
 use crate::cli::terminal::output;
@@ -243,7 +243,7 @@ impl Client {
         patience: Duration,
     ) -> Result<(), Unwritable> {
         let mut operation = self.operation(history, &key, call);
-        let value = answers::written(&command);
+        let value = outcomes::written(&command);
         self.ledger.synced(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
         let result = self.clerk.write(command).await;
         operation.outcome = self.outcome(result, patience).await;
@@ -264,7 +264,7 @@ impl Client {
             return self.ledger.written(|| lines::line(&operation, key.as_bytes(), None)).await;
         };
         operation.outcome =
-            Outcome::Done { returned_ns: self.shared.now(), index, reply: answers::found(found.as_ref()) };
+            Outcome::Done { returned_ns: self.shared.now(), index, reply: outcomes::found(found.as_ref()) };
         history.push(operation);
         self.shared.reads.fetch_add(1, Ordering::Relaxed);
         let value = found.map(|found| found.value);
@@ -290,13 +290,13 @@ impl Client {
             (!over).then_some(DEADLINE)
         };
         let known = match result {
-            Err(Error::Unknown(pending)) => answers::resolve(pending, more).await,
+            Err(Error::Unknown(pending)) => outcomes::resolve(pending, more).await,
             known => known,
         };
         if matches!(known, Err(Error::Unknown(_))) {
             self.shared.unresolved.fetch_add(1, Ordering::Relaxed);
         }
-        answers::outcome(&known, self.shared.now())
+        outcomes::outcome(&known, self.shared.now())
     }
 }
 

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::ops::Range;
 
-use super::tally::Problem;
+use super::stats::Problem;
 
 pub(super) const ACCOUNTS: usize = 4;
 

@@ -13,12 +13,12 @@ mod invariants;
 mod large;
 pub(crate) mod ledger;
 mod network;
+mod operator;
 mod plan;
 pub(crate) mod report;
 pub(crate) mod run;
 mod settings;
-mod slips;
-pub(crate) mod tally;
+pub(crate) mod stats;
 mod totals;
 mod workloads;
 
@@ -29,8 +29,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use self::catalogue::Kind;
+use self::cluster::directory::Place;
 use self::cluster::nodes::Line;
-use self::cluster::place::Place;
 use self::ledger::Ledger;
 use self::report::Report;
 use self::run::{Course, Play};

@@ -10,7 +10,7 @@ use serde_json::{Map, Value, json};
 
 use super::catalogue::{Kind, Slip, Sort};
 use super::cluster::nodes::Line;
-use super::tally::{Most, Tally};
+use super::stats::{Most, Tally};
 use super::totals::Totals;
 
 /// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.

@@ -24,11 +24,11 @@ use super::faults::Faults;
 use super::invariants::Books;
 use super::ledger::{Ledger, LedgerThread};
 use super::network::Network;
+use super::operator::Stage;
 use super::plan::{Act, Plan};
 use super::report::{ACKNOWLEDGED_MIN, Report};
 use super::settings::{SERVE, SERVE_LARGE, SETTLE_TIMEOUT};
-use super::slips::Stage;
-use super::tally::{Problem, Tally};
+use super::stats::{Problem, Tally};
 use super::workloads::Recipes;
 use crate::cli::exit::chain;
 

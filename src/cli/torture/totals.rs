@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::catalogue::Kind;
 use super::report::Report;
-use super::tally::Problem;
+use super::stats::Problem;
 
 /// The most failed runs that are listed.
 const NAMED_MAX: usize = 100;
@@ -167,7 +167,7 @@ mod tests {
 
     use super::*;
     use crate::cli::torture::catalogue::Sort;
-    use crate::cli::torture::tally::Tally;
+    use crate::cli::torture::stats::Tally;
 
     fn report(seed: u64) -> Report {
         let fired = [(Sort::KillLeader, 2), (Sort::Lossy, 1), (Sort::FullOne, 1)].into();

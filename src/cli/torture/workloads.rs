@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 
 use super::clients::Shared;
 use super::invariants::{ACCOUNTS, Balances, Books, Count, Sight, Transfer};
-use super::tally::Problem;
+use super::stats::Problem;
 use crate::cli::random::Random;
 
 const NAMES: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];

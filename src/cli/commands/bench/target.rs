@@ -8,7 +8,7 @@ use raftmap::{Clerk, Node, admin, local_cluster};
 use super::stages::Counted;
 use crate::cli::args::cluster::Cluster;
 use crate::cli::exit::{Failure, chain};
-use crate::cli::torture::cluster::place::Place;
+use crate::cli::torture::cluster::directory::Place;
 
 /// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);

@@ -11,7 +11,7 @@ use super::POLL;
 use crate::cli::torture::cluster::nodes::Nodes;
 use crate::cli::torture::large::excess_in_memory;
 use crate::cli::torture::settings::{BULK_DISK_MAX, LOG_MAX, MEMORY_MAX, disk_max};
-use crate::cli::torture::tally::{Problem, Tally};
+use crate::cli::torture::stats::{Problem, Tally};
 
 /// Checks each node's log, disk and memory usage against its bounds.
 ///

@@ -17,10 +17,10 @@ use raftmap::lines;
 use raftmap::{Clerk, Command};
 
 use super::clients::Shared;
-use super::cluster::answers;
+use super::cluster::outcomes;
 use super::ledger::{Ledger, Unwritable};
 use super::settings::{PAIR_BYTES, SETTLE_TIMEOUT};
-use super::tally::{Problem, Tally};
+use super::stats::{Problem, Tally};
 
 pub(crate) use self::bounds::within_bounds;
 pub(crate) use self::settle::{come_to_rest, one_cluster, one_leader};
@@ -113,7 +113,7 @@ impl Auditor {
         let mut operation = self.operation(Call::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
-            let (returned_ns, reply) = (self.shared.now(), answers::found(found.as_ref()));
+            let (returned_ns, reply) = (self.shared.now(), outcomes::found(found.as_ref()));
             operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
@@ -128,7 +128,7 @@ impl Auditor {
         let mut operation = self.operation(Call::Delete);
         self.ledger.synced(|| lines::line(&operation, name.as_bytes(), None)).await.map_err(ledger)?;
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
-        operation.outcome = answers::outcome(&written, self.shared.now());
+        operation.outcome = outcomes::outcome(&written, self.shared.now());
         self.ledger.written(|| lines::line(&operation, name.as_bytes(), None)).await.map_err(ledger)?;
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
     }

@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::POLL;
 use crate::cli::torture::cluster::nodes::{Nodes, leader_of};
-use crate::cli::torture::tally::{Problem, Tally};
+use crate::cli::torture::stats::{Problem, Tally};
 
 /// Waits until the healed nodes have settled: one leader, space on all disks, equal replicas, one cluster id. A node that exited
 /// unexpectedly has already been reported, and is left out.

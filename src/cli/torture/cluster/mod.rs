@@ -1,5 +1,5 @@
 //! Shared support for commands that run real node processes.
 
-pub(crate) mod answers;
+pub(crate) mod directory;
 pub(crate) mod nodes;
-pub(crate) mod place;
+pub(crate) mod outcomes;

@@ -11,7 +11,7 @@ use tokio::sync::watch;
 
 use self::report::Summary;
 use super::catalogue::Kind;
-use super::cluster::place::Place;
+use super::cluster::directory::Place;
 use super::ledger::{Ledger, LedgerThread};
 use super::report::Report;
 use super::run::{Course, Play};

@@ -158,7 +158,7 @@ mod tests {
     use raftmap::check::{Budget, Checks};
 
     use super::*;
-    use crate::cli::torture::tally::Tally;
+    use crate::cli::torture::stats::Tally;
 
     fn sound() -> Summary {
         let tally = Tally {

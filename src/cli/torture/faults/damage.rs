@@ -16,7 +16,7 @@ use crate::cli::random::Random;
 use crate::cli::torture::catalogue::{Kind, Sort};
 use crate::cli::torture::plan::Act;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
-use crate::cli::torture::tally::Problem;
+use crate::cli::torture::stats::Problem;
 
 /// The interval of checks whether the damage is repaired.
 const LOOK: Duration = Duration::from_millis(250);
@@ -170,7 +170,7 @@ impl Faults<'_> {
         let applied = statuses.get(&damage.node).map(|status| status.applied.0);
         let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));
         let is_member = |members: raftmap::Members| {
-            super::refill::all_vote(&members) && members.get(damage.node).is_some_and(|it| it.disk == disk)
+            super::rebuild::all_vote(&members) && members.get(damage.node).is_some_and(|it| it.disk == disk)
         };
         damage.wanted.is_some() && applied >= damage.wanted && self.members().await.is_some_and(is_member)
     }

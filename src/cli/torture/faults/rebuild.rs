@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::{Faults, Step};
 use crate::cli::torture::catalogue::{Kind, Sort};
 use crate::cli::torture::plan::Act;
-use crate::cli::torture::tally::Problem;
+use crate::cli::torture::stats::Problem;
 
 /// The interval of checks whether the member is a voter again.
 const LOOK: Duration = Duration::from_millis(250);

@@ -7,7 +7,7 @@ use tokio::time::Instant;
 use super::{Faults, LOOK, Step};
 use crate::cli::torture::catalogue::Kind;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
-use crate::cli::torture::tally::Problem;
+use crate::cli::torture::stats::Problem;
 use raftmap::status::leader;
 
 #[derive(Debug)]

@@ -10,15 +10,15 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::damage::Damage;
-use self::in_turn::Killed;
-use self::refill::Refill;
+use self::periodic_kills::Killed;
+use self::rebuild::Refill;
 use super::catalogue::{Kind, Sort};
 use super::clients::Shared;
 use super::cluster::nodes::{Nodes, leader_of};
 use super::network::Network;
 use super::plan::Act;
 use super::settings::{BALLAST, DISK_QUOTA, DISK_QUOTA_LARGE, NO_SPACE_EXIT};
-use super::tally::{Fall, Problem, Tally};
+use super::stats::{Fall, Problem, Tally};
 use crate::cli::terminal::signals::Signal;
 
 /// The interval of checks for nodes that exited unexpectedly.
@@ -528,7 +528,7 @@ impl<'a> Faults<'a> {
 }
 
 mod damage;
-mod in_turn;
-mod refill;
+mod periodic_kills;
+mod rebuild;
 #[cfg(test)]
 mod tests;

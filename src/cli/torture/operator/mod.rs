@@ -10,13 +10,13 @@ use std::time::Duration;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
 
-pub(super) use self::stage::Stage;
-use self::stage::{cannot, remove, start};
+pub(super) use self::runner::Stage;
+use self::runner::{cannot, remove, start};
 use super::catalogue::Slip;
 use super::cluster::nodes::{Line, Nodes};
-use super::tally::Problem;
+use super::stats::Problem;
 
-mod stage;
+mod runner;
 
 /// How long a slip stays in place after taking effect. A rejected node dials several times in this period.
 const HOLD: Duration = Duration::from_secs(2);

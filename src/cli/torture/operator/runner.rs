@@ -19,7 +19,7 @@ use crate::cli::torture::audit;
 use crate::cli::torture::catalogue::{Slip, Sort};
 use crate::cli::torture::clients::Shared;
 use crate::cli::torture::cluster::nodes::{Line, Nodes};
-use crate::cli::torture::tally::{Problem, Tally};
+use crate::cli::torture::stats::{Problem, Tally};
 
 const POLL: Duration = Duration::from_millis(200);
 /// The deadline of a `members` request.
