@@ -8,7 +8,7 @@ pub(crate) use raftmap::chain;
 use serde_json::{Map, Value};
 
 use super::terminal::output::{self, Style};
-use super::terminal::wording::in_flags;
+use super::terminal::wording::translate_to_flags;
 
 /// The documented exit codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,15 +28,15 @@ pub(crate) enum Exit {
 
 /// The process's exit code: an [`Exit`], or the status of a child command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Code(u8);
+pub(crate) struct ProcessCode(u8);
 
-impl From<Exit> for Code {
+impl From<Exit> for ProcessCode {
     fn from(exit: Exit) -> Self {
         Self(exit as u8)
     }
 }
 
-impl From<ExitStatus> for Code {
+impl From<ExitStatus> for ProcessCode {
     /// Follows the shell convention: 128 plus the signal's number if a signal killed the child.
     fn from(status: ExitStatus) -> Self {
         let code = status.code().or_else(|| status.signal().map(|signal| 128 + signal));
@@ -44,8 +44,8 @@ impl From<ExitStatus> for Code {
     }
 }
 
-impl From<Code> for ExitCode {
-    fn from(code: Code) -> Self {
+impl From<ProcessCode> for ExitCode {
+    fn from(code: ProcessCode) -> Self {
         Self::from(code.0)
     }
 }
@@ -80,7 +80,7 @@ fn with_hint(message: String) -> String {
 
 impl Failure {
     pub(crate) fn new(exit: Exit, message: impl ToString) -> Self {
-        Self { exit, message: in_flags(&message.to_string()).into_owned(), details: Map::new() }
+        Self { exit, message: translate_to_flags(&message.to_string()).into_owned(), details: Map::new() }
     }
 
     pub(crate) fn with_details(self, details: Map<String, Value>) -> Self {
@@ -110,13 +110,13 @@ impl Failure {
             return self.exit;
         }
         let message = with_hint(self.message);
-        super::terminal::stderr::message(&format!("raftmap: {message}"), true);
+        super::terminal::stderr::queue_message(&format!("raftmap: {message}"), true);
         if style == Style::Json {
             let mut object = self.details;
             object.insert("error".into(), message.into());
             object.insert("exit_code".into(), (self.exit as u8).into());
             // If stdout is closed, the exit code still reports the failure.
-            let _gone = output::line(&Value::from(object).to_string());
+            let _gone = output::print_line(&Value::from(object).to_string());
         }
         self.exit
     }

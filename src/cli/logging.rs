@@ -9,7 +9,7 @@ use super::commands::serve;
 use super::terminal::stderr;
 
 /// Parses `RAFTMAP_LOG`. Rejects an unknown bare word: `Targets` would take it for a module name and disable all other logging.
-fn log_targets(asked: &str) -> Result<Targets, String> {
+fn parse_log_filter(filter: &str) -> Result<Targets, String> {
     let directive = |text: &str| {
         let (module, level) =
             text.rsplit_once('=').map_or((None, text), |(module, level)| (Some(module), level));
@@ -26,31 +26,31 @@ fn log_targets(asked: &str) -> Result<Targets, String> {
             None => Err(format!("`{}` is not a log level", text.trim())),
         }
     };
-    let directives = asked.split(',').filter(|text| !text.trim().is_empty()).map(directive);
+    let directives = filter.split(',').filter(|text| !text.trim().is_empty()).map(directive);
     directives.collect::<Result<Vec<_>, _>>()?.join(",").parse().map_err(|error| format!("{error}"))
 }
 
 /// Sets up logging. The default level is `info` for `serve` and `warn` for the other commands.
-pub(super) fn start_log(command: &Command) {
+pub(super) fn init_logging(command: &Command) {
     let usual = Targets::new().with_default(match command {
         Command::Serve(_) => LevelFilter::INFO,
         // The embedded nodes start on empty data directories, and start and stop one by one: each would warn about that.
         Command::Bench(args) if args.embedded => LevelFilter::ERROR,
         _ => LevelFilter::WARN,
     });
-    let asked = std::env::var("RAFTMAP_LOG").ok().filter(|asked| !asked.trim().is_empty());
-    let targets = asked.as_deref().map_or_else(|| Ok(usual.clone()), log_targets);
+    let filter = std::env::var("RAFTMAP_LOG").ok().filter(|filter| !filter.trim().is_empty());
+    let targets = filter.as_deref().map_or_else(|| Ok(usual.clone()), parse_log_filter);
     let failed = targets.as_ref().err().cloned();
-    let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::Lines).with_ansi(false);
+    let layer = tracing_subscriber::fmt::layer().with_writer(|| stderr::LogWriter).with_ansi(false);
     let (registry, targets) = (tracing_subscriber::registry(), targets.unwrap_or(usual));
     if matches!(command, Command::Serve(args) if args.log_format == serve::LogFormat::Json) {
-        let targets = targets.with_target(stderr::NOTES, LevelFilter::INFO);
+        let targets = targets.with_target(stderr::NOTE_TARGET, LevelFilter::INFO);
         registry.with(layer.json().flatten_event(true)).with(targets).init();
         stderr::use_json();
     } else {
         registry.with(layer).with(targets).init();
     }
     if let Some(error) = failed {
-        tracing::warn!(%error, asked, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
+        tracing::warn!(%error, filter, "RAFTMAP_LOG is ignored: name a level, as in `debug` or `warn,raftmap=debug`");
     }
 }

@@ -24,14 +24,14 @@ use self::commands::{
     backup, bench, calls, cert, check, completions, export, import, init, lock, log, man, mapreduce, member,
     quota, restore, scan, serve, status, transact, watch,
 };
-use self::exit::{Code, Failure};
+use self::exit::{Failure, ProcessCode};
 use self::terminal::output::Style;
 use self::terminal::signals;
 use self::terminal::stderr;
 use self::torture::demo;
 
 /// How long the runtime waits for remaining tasks after a command has finished.
-const LINGER: Duration = Duration::from_millis(200);
+const RUNTIME_SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(200);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -138,21 +138,21 @@ enum Command {
 
 /// Uses half the CPUs (1 to 8 threads) for network I/O. Each node also has a replica thread and a log writer thread, and with
 /// more workers, passing a request between threads costs more than it gains.
-fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+fn build_runtime() -> std::io::Result<tokio::runtime::Runtime> {
     let threads =
         std::thread::available_parallelism().map_or(1, |processors| (processors.get() / 2).clamp(1, 8));
     tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
 }
 
 /// Exits with code 2 on invalid arguments.
-fn parse() -> Cli {
+fn parse_command_line() -> Cli {
     let matches = without_empty_variables(Cli::command()).try_get_matches();
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).unwrap_or_else(|error| {
         if !error.use_stderr() {
             error.exit();
         }
         // The message quotes the argument.
-        stderr::usage(&error.to_string());
+        stderr::print_usage_error(&error.to_string());
         std::process::exit(error.exit_code())
     })
 }
@@ -178,7 +178,7 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
 
 /// Parses the command line, runs the command, and returns the exit code.
 pub(crate) fn main() -> ExitCode {
-    let cli = parse();
+    let cli = parse_command_line();
     // These hold a whole map, and start no other program that would inherit the setting.
     if matches!(
         cli.command,
@@ -186,26 +186,28 @@ pub(crate) fn main() -> ExitCode {
     ) {
         allocator::restart_with_one_arena();
     }
-    stderr::take_panics();
-    logging::start_log(&cli.command);
+    stderr::install_panic_hook();
+    logging::init_logging(&cli.command);
     let style = if cli.json { Style::Json } else { Style::Human };
-    let takes_stdout = matches!(&cli.command, Command::Backup(args) if args.takes_stdout());
-    let outcome = match runtime() {
+    let writes_backup_to_stdout =
+        matches!(&cli.command, Command::Backup(args) if args.writes_backup_to_stdout());
+    let outcome = match build_runtime() {
         Ok(runtime) => {
             let outcome = runtime.block_on(dispatch(cli.command, style));
-            runtime.shutdown_timeout(LINGER);
+            runtime.shutdown_timeout(RUNTIME_SHUTDOWN_TIMEOUT);
             outcome
         }
         Err(error) => Err(Failure::not_done(format!("cannot start: {error}"))),
     };
-    let exit = outcome
-        .unwrap_or_else(|failure| failure.print(if takes_stdout { Style::Human } else { style }).into());
+    let exit = outcome.unwrap_or_else(|failure| {
+        failure.print(if writes_backup_to_stdout { Style::Human } else { style }).into()
+    });
     stderr::flush();
     exit.into()
 }
 
-async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
-    signals::fail_large_writes().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
+async fn dispatch(command: Command, style: Style) -> Result<ProcessCode, Failure> {
+    signals::ignore_sigxfsz().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
     let ended = match command {
         Command::Serve(args) => serve::run(*args).await,
         Command::Init(args) => init::run(args, style).await,
@@ -237,5 +239,5 @@ async fn dispatch(command: Command, style: Style) -> Result<Code, Failure> {
         Command::Completions(args) => completions::run(&args, Cli::command(), style),
         Command::Man(args) => man::run(&args, Cli::command(), style),
     };
-    ended.map(Code::from)
+    ended.map(ProcessCode::from)
 }

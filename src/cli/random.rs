@@ -29,7 +29,7 @@ impl Random {
 }
 
 /// A random seed that is short enough to retype.
-pub(crate) fn fresh_seed() -> u64 {
+pub(crate) fn random_seed() -> u64 {
     RandomState::new().build_hasher().finish() % 1_000_000_000
 }
 

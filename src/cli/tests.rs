@@ -28,14 +28,14 @@ const PAGES: &[&str] = &[
 ];
 
 #[track_caller]
-fn refused(line: &str) -> String {
+fn usage_error(line: &str) -> String {
     let error = Cli::try_parse_from(line.split(' ')).expect_err(line);
     assert_eq!(error.exit_code(), 2, "{line}");
     error.to_string()
 }
 
 /// Compares a text with its file in `tests/snapshots`. `UPDATE_EXPECT=1` rewrites the file instead.
-pub(crate) fn snapshot(name: &str, text: &str) {
+pub(crate) fn assert_snapshot(name: &str, text: &str) {
     expect_test::expect_file![format!("{}/tests/snapshots/{name}.txt", env!("CARGO_MANIFEST_DIR"))]
         .assert_eq(text);
 }
@@ -49,7 +49,7 @@ fn the_help_is_as_in_its_snapshots() {
     }
     let mut root = Cli::command();
     root.build();
-    snapshot("help/raftmap", &root.render_long_help().to_string());
+    assert_snapshot("help/raftmap", &root.render_long_help().to_string());
     for command in root.get_subcommands_mut().filter(|command| command.get_name() != "help") {
         let name = format!("help/{}", command.get_name());
         // The values of variables are those of whoever runs the test.
@@ -62,7 +62,7 @@ fn the_help_is_as_in_its_snapshots() {
                 None => format!("{}\n", line.trim_end()),
             })
             .collect::<String>();
-        snapshot(&name, &lines);
+        assert_snapshot(&name, &lines);
     }
 }
 
@@ -129,7 +129,7 @@ fn the_commands_of_the_help_are_understood() {
 #[test]
 fn a_refused_argument_is_named_with_what_would_do() {
     let mut all = String::new();
-    for (line, words) in [
+    for (line, expected) in [
         ("raftmap put k --servers 127.0.0.1:1", "<VALUE>"),
         ("raftmap get k --servers localhost", "`localhost` is not an address"),
         ("raftmap get k --servers 127.0.0.1:1 --timeout 5", "`5` has no unit"),
@@ -161,30 +161,30 @@ fn a_refused_argument_is_named_with_what_would_do() {
         ("raftmap log", "verify"),
         ("raftmap nonsense", "nonsense"),
     ] {
-        let message = refused(line);
-        assert!(message.contains(words), "{line}: {message}");
+        let message = usage_error(line);
+        assert!(message.contains(expected), "{line}: {message}");
         all += &format!("$ {line}\n{}\n\n", message.split("\n\n").next().unwrap_or_default());
     }
-    snapshot("usage_errors", &all);
+    assert_snapshot("usage_errors", &all);
 }
 
 /// Every call of `raftmap` in the shell examples of a page, in words.
-fn calls(page: &str) -> Vec<Vec<String>> {
+fn raftmap_invocations(page: &str) -> Vec<Vec<String>> {
     let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let lines =
         blocks.flat_map(|block| block.replace("\\\n", " ").lines().map(str::to_owned).collect::<Vec<_>>());
-    let commands = lines.flat_map(|line| commands(&line));
+    let commands = lines.flat_map(|line| split_shell_line(&line));
     // For these, `raftmap` is a user or a unit.
     let is_admin = |word: &String| ["install", "systemctl", "useradd"].contains(&word.as_str());
     commands
-        .filter(|words| !words.first().is_some_and(is_admin))
-        .filter_map(|words| Some(words[words.iter().position(|word| word == "raftmap")?..].to_vec()))
+        .filter(|args| !args.first().is_some_and(is_admin))
+        .filter_map(|args| Some(args[args.iter().position(|word| word == "raftmap")?..].to_vec()))
         .collect()
 }
 
 /// A line of a shell as its commands: what is between `;`, `&&`, `|` and brackets, without redirections and
 /// comments.
-fn commands(line: &str) -> Vec<Vec<String>> {
+fn split_shell_line(line: &str) -> Vec<Vec<String>> {
     let (mut commands, mut word, mut quote, mut redirected) = (vec![Vec::new()], None::<String>, None, false);
     for char in line.chars().chain([' ']) {
         match char {
@@ -212,7 +212,7 @@ fn commands(line: &str) -> Vec<Vec<String>> {
 
 #[test]
 fn the_commands_of_the_manual_are_understood() {
-    let calls: Vec<_> = PAGES.iter().flat_map(|page| calls(page)).collect();
+    let calls: Vec<_> = PAGES.iter().flat_map(|page| raftmap_invocations(page)).collect();
     assert!(calls.len() > 15, "{calls:?}");
     for call in calls {
         if let Err(error) = Cli::try_parse_from(&call) {

@@ -7,18 +7,18 @@ use std::time::Duration;
 use raftmap::net::identity::{self, Rights};
 use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions, admin};
 
-use crate::cli::args::address::one_family;
-use crate::cli::args::commas::{Items, items};
+use crate::cli::args::address::keep_one_ip_family;
+use crate::cli::args::commas::{CommaList, comma_separated};
 use crate::cli::args::members::parse_server;
 use crate::cli::args::{duration, standalone};
 use crate::cli::exit::{Failure, chain};
 
 /// How to reach a cluster.
 #[derive(Clone, Debug, clap::Args)]
-pub(crate) struct Cluster {
+pub(crate) struct ClusterArgs {
     /// Node addresses, separated by commas; a subset is enough. Default: the standalone node of `raftmap serve`
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
-    servers: Vec<Items<Address>>,
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server))]
+    servers: Vec<CommaList<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
@@ -30,7 +30,7 @@ pub(crate) struct Cluster {
     pub(crate) timeout: Duration,
 }
 
-impl Cluster {
+impl ClusterArgs {
     pub(crate) fn options(&self) -> ConnectOptions {
         ConnectOptions { identity: self.identity.clone() }
     }
@@ -50,7 +50,7 @@ impl Cluster {
     /// The `--servers` list, or else the standalone node.
     pub(crate) fn servers(&self) -> Result<Vec<Address>, Failure> {
         if self.servers.is_empty() {
-            return Ok(vec![standalone::find(self.timeout)?.into()]);
+            return Ok(vec![standalone::wait_for_address(self.timeout)?.into()]);
         }
         Ok(self.servers.concat())
     }
@@ -59,8 +59,8 @@ impl Cluster {
     /// keeps only the servers that report that id.
     pub(crate) async fn addresses(&self) -> Result<Vec<SocketAddr>, Failure> {
         let (mut addresses, mut unknown) = (Vec::new(), Vec::new());
-        let locate = |server| tokio::spawn(self.clone().locate(server));
-        for located in self.servers()?.into_iter().map(locate).collect::<Vec<_>>() {
+        let resolve_and_check_id = |server| tokio::spawn(self.clone().resolve_and_check_id(server));
+        for located in self.servers()?.into_iter().map(resolve_and_check_id).collect::<Vec<_>>() {
             match located.await.unwrap_or_else(|error| Err(error.to_string())) {
                 Ok(found) => addresses.extend(found),
                 Err(why) => unknown.push(why),
@@ -69,7 +69,7 @@ impl Cluster {
         if addresses.is_empty() { Err(Failure::not_done(unknown.join("; "))) } else { Ok(addresses) }
     }
 
-    async fn locate(self, server: Address) -> Result<Vec<SocketAddr>, String> {
+    async fn resolve_and_check_id(self, server: Address) -> Result<Vec<SocketAddr>, String> {
         let addresses = resolve(&server).await?;
         let Some(pinned) = self.cluster_id else { return Ok(addresses) };
         let (mut found, mut why) = (Vec::new(), String::new());
@@ -79,7 +79,7 @@ impl Cluster {
                 .map(|info| info.cluster_id)
             {
                 Ok(Some(id)) if id == pinned => found.push(address),
-                Ok(other) => why = not_pinned(&server, other, pinned),
+                Ok(other) => why = cluster_id_mismatch_message(&server, other, pinned),
                 Err(error) => why = format!("{server}: {}", chain(&error)),
             }
         }
@@ -112,7 +112,11 @@ pub(crate) fn connect(
 }
 
 /// Why `--cluster-id` refuses a server.
-pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: ClusterUuid) -> String {
+pub(crate) fn cluster_id_mismatch_message(
+    server: &Address,
+    found: Option<ClusterUuid>,
+    pinned: ClusterUuid,
+) -> String {
     let what = found.map_or_else(|| "has no cluster id".into(), |id| format!("belongs to cluster {id}"));
     format!("{server} {what}, and --cluster-id is {pinned}")
 }
@@ -120,6 +124,6 @@ pub(crate) fn not_pinned(server: &Address, found: Option<ClusterUuid>, pinned: C
 /// Resolves a name, which may stand for several servers, to at least one address.
 pub(crate) async fn resolve(server: &Address) -> Result<Vec<SocketAddr>, String> {
     let found = tokio::net::lookup_host(server.as_str()).await;
-    let found = one_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
+    let found = keep_one_ip_family(found.map_err(|error| format!("{server} cannot be resolved: {error}"))?);
     if found.is_empty() { Err(format!("{server} has no address")) } else { Ok(found) }
 }

@@ -16,7 +16,7 @@ pub(crate) fn parse(text: &str) -> Result<Duration, String> {
             Err(format!("`{text}` is ambiguous: write m for minutes, or d for days"))
         }
         // A year exceeds any useful timeout, and is far from overflowing an `Instant`.
-        Ok(time) if time > LONGEST => Err(too_long()),
+        Ok(time) if time > DURATION_MAX => Err(too_long()),
         Ok(time) => Ok(time - Duration::from_nanos((time.subsec_nanos() % 1_000_000).into())),
         Err(DurationError::NumberOverflow) => Err(too_long()),
         Err(_) => Err(format!(
@@ -33,8 +33,8 @@ pub(crate) fn parse_positive(text: &str) -> Result<Duration, String> {
     }
 }
 
-/// As [`parse_positive`], for a setting that is usually in milliseconds: `500m` is a slip there.
-pub(crate) fn parse_short(text: &str) -> Result<Duration, String> {
+/// As [`parse_positive`], for a setting that is usually in milliseconds: `500m` is probably a typo there.
+pub(crate) fn parse_millisecond_setting(text: &str) -> Result<Duration, String> {
     let duration = parse_positive(text)?;
     match text.trim().strip_suffix('m').and_then(|number| number.trim().parse::<u64>().ok()) {
         Some(minutes @ 10..) => {
@@ -44,7 +44,7 @@ pub(crate) fn parse_short(text: &str) -> Result<Duration, String> {
     }
 }
 
-const LONGEST: Duration = Duration::from_secs(365 * 24 * 3_600);
+const DURATION_MAX: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 #[cfg(test)]
 mod tests {
@@ -70,7 +70,7 @@ mod tests {
 
     #[test]
     fn what_is_no_duration_is_refused_in_words() {
-        for (text, words) in [
+        for (text, expected) in [
             ("5", "no unit: write 5ms, 5s or 5m"),
             ("s", "not a duration"),
             ("", "not a duration"),
@@ -81,7 +81,7 @@ mod tests {
             ("99999999999999999999s", "8760h"),
         ] {
             let message = parse(text).expect_err(text);
-            assert!(message.contains(words), "{text}: {message}");
+            assert!(message.contains(expected), "{text}: {message}");
         }
         assert_eq!(parse_positive("0ms"), Err("`0ms` is too short: at least 1ms is needed".into()));
         assert_eq!(parse_positive("1ms"), Ok(Duration::from_millis(1)));

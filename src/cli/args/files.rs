@@ -6,36 +6,40 @@ use std::path::Path;
 
 use flate2::read::MultiGzDecoder;
 
-use super::utf16::Utf16;
+use super::utf16::Utf16Reader;
 
 /// The gzip magic bytes.
-const GZIP: &[u8] = &[0x1f, 0x8b];
+const GZIP_MAGIC: &[u8] = &[0x1f, 0x8b];
 
 /// A file's text in UTF-8.
-pub(crate) type Text = Box<dyn BufRead + Send>;
+pub(crate) type TextReader = Box<dyn BufRead + Send>;
 
 /// Opens a text file; `-` is stdin. Decompresses gzip, and converts UTF-16 (which PowerShell's `>` writes) to UTF-8.
-pub(crate) fn open(file: &Path) -> io::Result<Text> {
-    if file == Path::new("-") { unpacked(io::stdin()) } else { unpacked(File::open(file)?) }
+pub(crate) fn open_text(file: &Path) -> io::Result<TextReader> {
+    if file == Path::new("-") {
+        decompress_and_decode(io::stdin())
+    } else {
+        decompress_and_decode(File::open(file)?)
+    }
 }
 
-pub(crate) fn unpacked(bytes: impl Read + Send + 'static) -> io::Result<Text> {
-    let (head, bytes) = first_two(bytes)?;
-    let (is_packed, bytes) = (head == GZIP, io::Cursor::new(head).chain(bytes));
-    if is_packed { text(MultiGzDecoder::new(bytes)) } else { text(bytes) }
+pub(crate) fn decompress_and_decode(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
+    let (head, bytes) = read_first_two_bytes(bytes)?;
+    let (is_packed, bytes) = (head == GZIP_MAGIC, io::Cursor::new(head).chain(bytes));
+    if is_packed { decode_utf16_if_marked(MultiGzDecoder::new(bytes)) } else { decode_utf16_if_marked(bytes) }
 }
 
 /// Input without a byte order mark of UTF-16 passes through unchanged.
-fn text(bytes: impl Read + Send + 'static) -> io::Result<Text> {
-    let (head, bytes) = first_two(BufReader::new(bytes))?;
+fn decode_utf16_if_marked(bytes: impl Read + Send + 'static) -> io::Result<TextReader> {
+    let (head, bytes) = read_first_two_bytes(BufReader::new(bytes))?;
     Ok(match head[..] {
-        [0xff, 0xfe] => Box::new(BufReader::new(Utf16::new(bytes, u16::from_le_bytes))),
-        [0xfe, 0xff] => Box::new(BufReader::new(Utf16::new(bytes, u16::from_be_bytes))),
+        [0xff, 0xfe] => Box::new(BufReader::new(Utf16Reader::new(bytes, u16::from_le_bytes))),
+        [0xfe, 0xff] => Box::new(BufReader::new(Utf16Reader::new(bytes, u16::from_be_bytes))),
         _ => Box::new(BufReader::new(io::Cursor::new(head).chain(bytes))),
     })
 }
 
-fn first_two<R: Read>(mut bytes: R) -> io::Result<(Vec<u8>, R)> {
+fn read_first_two_bytes<R: Read>(mut bytes: R) -> io::Result<(Vec<u8>, R)> {
     let mut head = Vec::new();
     bytes.by_ref().take(2).read_to_end(&mut head)?;
     Ok((head, bytes))
@@ -51,7 +55,8 @@ mod tests {
         flate2::read::GzEncoder::new(&b"one\n"[..], flate2::Compression::fast())
             .read_to_end(&mut packed)
             .unwrap();
-        let read = |bytes: Vec<u8>| io::read_to_string(unpacked(io::Cursor::new(bytes)).unwrap());
+        let read =
+            |bytes: Vec<u8>| io::read_to_string(decompress_and_decode(io::Cursor::new(bytes)).unwrap());
         assert_eq!(read(packed.repeat(2)).unwrap(), "one\none\n");
         packed.pop();
         assert!(read(packed).is_err());
@@ -59,15 +64,19 @@ mod tests {
 
     #[test]
     fn text_that_says_so_is_read_from_utf_16() {
-        let words = "{\"key\":\"größe €\"}\r\n";
+        let sample = "{\"key\":\"größe €\"}\r\n";
         let read = |bytes: Vec<u8>| {
             let mut found = Vec::new();
-            text(io::Cursor::new(bytes)).unwrap().read_to_end(&mut found).map(|_| found).unwrap()
+            decode_utf16_if_marked(io::Cursor::new(bytes))
+                .unwrap()
+                .read_to_end(&mut found)
+                .map(|_| found)
+                .unwrap()
         };
-        let marked = format!("\u{feff}{words}");
+        let marked = format!("\u{feff}{sample}");
         let encoded = |bytes: fn(u16) -> [u8; 2]| marked.encode_utf16().flat_map(bytes).collect();
         for bytes in [encoded(u16::to_le_bytes), encoded(u16::to_be_bytes), marked.clone().into()] {
-            assert_eq!(String::from_utf8(read(bytes)).unwrap().trim_start_matches('\u{feff}'), words);
+            assert_eq!(String::from_utf8(read(bytes)).unwrap().trim_start_matches('\u{feff}'), sample);
         }
         assert_eq!(read(b"\xff\x00 no text".into()), b"\xff\x00 no text");
     }

@@ -19,7 +19,7 @@ pub(crate) fn parse(text: &str) -> Result<(u64, Address), String> {
 }
 
 /// Collects the members by id, rejecting duplicate ids.
-pub(crate) fn collect(listed: Vec<(u64, Address)>) -> Result<BTreeMap<u64, Address>, String> {
+pub(crate) fn collect_by_id(listed: Vec<(u64, Address)>) -> Result<BTreeMap<u64, Address>, String> {
     let mut members = BTreeMap::new();
     for (id, address) in listed {
         if let Some(other) = members.insert(id, address.clone()) {

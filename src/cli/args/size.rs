@@ -8,7 +8,7 @@ pub(crate) fn parse(text: &str) -> Result<u64, String> {
             "`{text}` is ambiguous: write {text}iB for powers of 1,024, or {text}B for powers of 1,000"
         )),
         Ok(bytes) => Ok(bytes),
-        Err(parse_size::Error::PosOverflow) => Err(too_large(text)),
+        Err(parse_size::Error::PosOverflow) => Err(too_large_message(text)),
         Err(_) => Err(format!(
             "`{text}` is not a size: write a number of bytes, or a number followed by a unit such as KiB, MiB or GiB"
         )),
@@ -33,29 +33,29 @@ pub(crate) fn parse_with_unit_below<const BYTES: u64>(text: &str) -> Result<u64,
 }
 
 /// As [`parse`], with `never` for no bound.
-pub(crate) fn parse_or_never(text: &str) -> Result<Bound, String> {
-    if text == "never" { Ok(Bound(None)) } else { parse(text).map(|bytes| Bound(Some(bytes))) }
+pub(crate) fn parse_or_never(text: &str) -> Result<SizeLimit, String> {
+    if text == "never" { Ok(SizeLimit(None)) } else { parse(text).map(|bytes| SizeLimit(Some(bytes))) }
 }
 
 /// An optional size limit. A newtype, because clap treats an `Option` field as an optional argument.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Bound(pub(crate) Option<u64>);
+pub(crate) struct SizeLimit(pub(crate) Option<u64>);
 
-impl std::fmt::Display for Bound {
+impl std::fmt::Display for SizeLimit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self.0 {
-            Some(bytes) => f.write_str(&show(bytes)),
+            Some(bytes) => f.write_str(&format_bytes(bytes)),
             None => f.write_str("never"),
         }
     }
 }
 
-fn too_large(text: &str) -> String {
+fn too_large_message(text: &str) -> String {
     format!("`{text}` is more than the maximum of {} bytes", u64::MAX)
 }
 
 /// Formats a size in the largest unit that gives at least 1. A result without a decimal point is exact.
-pub(crate) fn show(bytes: u64) -> String {
+pub(crate) fn format_bytes(bytes: u64) -> String {
     let units = [("GiB", 1u64 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     let Some((name, unit)) = units.into_iter().find(|(_, unit)| bytes >= *unit) else {
         return format!("{bytes}B");
@@ -69,39 +69,39 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(text: &str, expected: u64) {
+    fn assert_parses(text: &str, expected: u64) {
         assert_eq!(parse(text), Ok(expected), "{text}");
     }
 
     #[track_caller]
-    fn refuse(text: &str, words: &str) {
+    fn assert_refused(text: &str, expected: &str) {
         let message = parse(text).expect_err(text);
-        assert!(message.contains(words) && message.contains(text), "{message}");
+        assert!(message.contains(expected) && message.contains(text), "{message}");
     }
 
     #[test]
     fn sizes_are_read() {
-        check("0", 0);
-        check("1000", 1_000);
-        check("7B", 7);
-        check("1KiB", 1_024);
-        check("64MiB", 64 << 20);
-        check("3GiB", 3 << 30);
-        check("512Mi", 512 << 20);
-        check("1.5GiB", 3 << 29);
-        check("64 MB", 64_000_000);
-        check("1TiB", 1 << 40);
-        check("17179869183GiB", 17_179_869_183 << 30);
+        assert_parses("0", 0);
+        assert_parses("1000", 1_000);
+        assert_parses("7B", 7);
+        assert_parses("1KiB", 1_024);
+        assert_parses("64MiB", 64 << 20);
+        assert_parses("3GiB", 3 << 30);
+        assert_parses("512Mi", 512 << 20);
+        assert_parses("1.5GiB", 3 << 29);
+        assert_parses("64 MB", 64_000_000);
+        assert_parses("1TiB", 1 << 40);
+        assert_parses("17179869183GiB", 17_179_869_183 << 30);
     }
 
     #[test]
     fn what_is_no_size_is_refused_in_words() {
-        refuse("", "not a size");
-        refuse("MiB", "not a size");
-        refuse("-1", "KiB, MiB or GiB");
-        refuse("64M", "write 64MiB");
-        refuse("17179869184GiB", "18446744073709551615");
-        refuse("18446744073709551616", "18446744073709551615");
+        assert_refused("", "not a size");
+        assert_refused("MiB", "not a size");
+        assert_refused("-1", "KiB, MiB or GiB");
+        assert_refused("64M", "write 64MiB");
+        assert_refused("17179869184GiB", "18446744073709551615");
+        assert_refused("18446744073709551616", "18446744073709551615");
     }
 
     #[test]
@@ -116,8 +116,8 @@ mod tests {
 
     #[test]
     fn never_is_no_bound() {
-        assert_eq!(parse_or_never("never"), Ok(Bound(None)));
-        assert_eq!(parse_or_never("1KiB"), Ok(Bound(Some(1_024))));
+        assert_eq!(parse_or_never("never"), Ok(SizeLimit(None)));
+        assert_eq!(parse_or_never("1KiB"), Ok(SizeLimit(Some(1_024))));
         assert!(parse_or_never("Never").is_err());
     }
 
@@ -126,7 +126,7 @@ mod tests {
         for (bytes, text) in
             [(0, "0B"), (1_023, "1023B"), (1_024, "1KiB"), (1_536, "1.5KiB"), (64 << 20, "64MiB")]
         {
-            assert_eq!(show(bytes), text);
+            assert_eq!(format_bytes(bytes), text);
         }
     }
 }

@@ -15,28 +15,28 @@ use crate::cli::exit::{Exit, Failure};
 use crate::cli::terminal::{output, progress};
 
 /// Whether this argument means standard input or output.
-pub(crate) fn is_pipe(path: &Path) -> bool {
+pub(crate) fn is_standard_stream(path: &Path) -> bool {
     path == Path::new("-")
 }
 
 /// The path by which the library reads the source that this argument means. Warns of one that gives less than it seems to.
-pub(crate) fn source(argument: PathBuf) -> PathBuf {
-    let path = if is_pipe(&argument) { STDIN.into() } else { argument };
+pub(crate) fn source_path(argument: PathBuf) -> PathBuf {
+    let path = if is_standard_stream(&argument) { STDIN.into() } else { argument };
     if let Ok(Some(kind @ Kind::Snapshot)) = OsFs.identify(&path) {
-        output::note(&format!("raftmap: {} is {kind}; for those, {}", path.display(), kind.advice()));
+        output::print_note(&format!("raftmap: {} is {kind}; for those, {}", path.display(), kind.advice()));
     }
     path
 }
 
 /// A file in a directory that only this user can enter. Dropping it deletes both.
-pub(crate) struct Spool {
+pub(crate) struct BackupSpool {
     pub(crate) path: PathBuf,
     dir: TempDir,
 }
 
-impl Spool {
-    /// The place for a backup that [`send`](Self::send) will write to standard output.
-    pub(crate) fn for_output() -> Result<Self, Failure> {
+impl BackupSpool {
+    /// The place for a backup that [`copy_to_stdout`](Self::copy_to_stdout) will write to standard output.
+    pub(crate) fn for_stdout() -> Result<Self, Failure> {
         if io::stdout().is_terminal() {
             return Err(Failure::usage(
                 "a backup is binary data, and `-` is a terminal here: use a pipe or name a file",
@@ -44,12 +44,13 @@ impl Spool {
         }
         let dir =
             tempfile::Builder::new().prefix("raftmap-").permissions(Permissions::from_mode(0o700)).tempdir();
-        dir.map(|dir| Self { path: dir.path().join("standard-output"), dir }).map_err(|error| no_room(&error))
+        dir.map(|dir| Self { path: dir.path().join("standard-output"), dir })
+            .map_err(|error| temp_file_failure(&error))
     }
 
     /// Writes the file to standard output. Unlike for other output, a reader that leaves early is an error.
-    pub(crate) async fn send(self) -> Result<(), Failure> {
-        let mut file = File::open(&self.path).map_err(|error| no_room(&error))?;
+    pub(crate) async fn copy_to_stdout(self) -> Result<(), Failure> {
+        let mut file = File::open(&self.path).map_err(|error| temp_file_failure(&error))?;
         // A duplicate shares the file's position.
         let (sent, length) = (file.try_clone().ok(), file.metadata().ok().map(|file| file.len()));
         let position = || sent.as_ref().and_then(|mut file| file.stream_position().ok()).unwrap_or(0);
@@ -59,8 +60,8 @@ impl Spool {
             let mut out = output::stdout();
             io::copy(&mut file, &mut out).and_then(|_| out.flush())
         };
-        let doing = || progress::amount("writing the backup", position(), length);
-        progress::blocking(doing, copy).await.map_err(|error| {
+        let doing = || progress::with_byte_count("writing the backup", position(), length);
+        progress::show_during_blocking(doing, copy).await.map_err(|error| {
             Failure::new(
                 Exit::Storage,
                 format!("the backup on standard output is incomplete, discard it: {error}"),
@@ -69,11 +70,11 @@ impl Spool {
     }
 }
 
-fn no_room(error: &io::Error) -> Failure {
+fn temp_file_failure(error: &io::Error) -> Failure {
     let dir = std::env::temp_dir();
-    let words = format!(
+    let message = format!(
         "cannot pass the backup through {}: {error}; set TMPDIR to a directory with room for it",
         dir.display()
     );
-    Failure::new(Exit::Storage, words)
+    Failure::new(Exit::Storage, message)
 }

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 use std::io::{self, BufRead, Read};
 
 /// Stands for half a character. UTF-8 never has this byte, so the parser refuses its line; U+FFFD would pass for text.
-const INVALID: u8 = 0xff;
+const INVALID_BYTE: u8 = 0xff;
 
 /// Reads UTF-8 from UTF-16.
-pub(super) struct Utf16<R> {
+pub(super) struct Utf16Reader<R> {
     input: R,
     unit: fn([u8; 2]) -> u16,
     /// The start of a character whose end has not arrived.
@@ -15,20 +15,20 @@ pub(super) struct Utf16<R> {
     decoded: VecDeque<u8>,
 }
 
-impl<R: BufRead> Utf16<R> {
+impl<R: BufRead> Utf16Reader<R> {
     /// `input` starts after the byte order mark, and `unit` has its order.
     pub(super) fn new(input: R, unit: fn([u8; 2]) -> u16) -> Self {
         Self { input, unit, undecoded: Vec::new(), decoded: VecDeque::new() }
     }
 
     /// Decodes what has arrived. `false` at the end of the input.
-    fn decode(&mut self) -> io::Result<bool> {
+    fn decode_available_input(&mut self) -> io::Result<bool> {
         let arrived = self.input.fill_buf()?;
         let length = arrived.len();
         self.undecoded.extend_from_slice(arrived);
         self.input.consume(length);
         if length == 0 {
-            self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID));
+            self.decoded.extend(self.undecoded.drain(..).next().map(|_| INVALID_BYTE));
             return Ok(false);
         }
         let mut units: Vec<u16> = self.undecoded.as_chunks().0.iter().copied().map(self.unit).collect();
@@ -37,16 +37,16 @@ impl<R: BufRead> Utf16<R> {
         for char in char::decode_utf16(units) {
             match char {
                 Ok(char) => self.decoded.extend(char.encode_utf8(&mut [0; 4]).as_bytes()),
-                Err(_) => self.decoded.push_back(INVALID),
+                Err(_) => self.decoded.push_back(INVALID_BYTE),
             }
         }
         Ok(true)
     }
 }
 
-impl<R: BufRead> Read for Utf16<R> {
+impl<R: BufRead> Read for Utf16Reader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.decoded.is_empty() && self.decode()? {}
+        while self.decoded.is_empty() && self.decode_available_input()? {}
         self.decoded.read(buffer)
     }
 }
@@ -61,7 +61,7 @@ mod tests {
             for piece in 1..=5 {
                 let mut found = Vec::new();
                 let input = io::BufReader::with_capacity(piece, bytes);
-                Utf16::new(input, u16::from_be_bytes).read_to_end(&mut found).unwrap();
+                Utf16Reader::new(input, u16::from_be_bytes).read_to_end(&mut found).unwrap();
                 assert_eq!(found, expected, "in pieces of {piece}");
             }
         };

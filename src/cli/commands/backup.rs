@@ -6,12 +6,12 @@ use raftmap::backup::{self, Backup, BackupError};
 use raftmap::errors::SourceError;
 use serde_json::json;
 
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::args::size;
-use crate::cli::args::spool::{Spool, is_pipe, source};
+use crate::cli::args::spool::{BackupSpool, is_standard_stream, source_path};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress::{self, Steps};
+use crate::cli::terminal::progress::{self, LatestStep};
 
 const HELP: &str = "\
 The backup is a snapshot at one log index, and holds every write acknowledged before the command started. The file is renamed \
@@ -45,59 +45,65 @@ pub(crate) struct Args {
     #[arg(long, value_name = "FILE", group = "what")]
     check: Option<PathBuf>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Args {
     /// Whether standard output carries the backup, and so must carry nothing else.
-    pub(in crate::cli) fn takes_stdout(&self) -> bool {
+    pub(in crate::cli) fn writes_backup_to_stdout(&self) -> bool {
         self.out.as_deref().is_some_and(is_pipe)
     }
 }
 
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
-    let spool = args.out.as_deref().filter(|out| is_pipe(out)).map(|_| Spool::for_output()).transpose()?;
-    let steps = Steps::default();
+    let spool = args
+        .out
+        .as_deref()
+        .filter(|out| is_standard_stream(out))
+        .map(|_| BackupSpool::for_stdout())
+        .transpose()?;
+    let steps = LatestStep::default();
     let reporter = steps.reporter();
     let backup = match (spool.as_ref().map(|spool| spool.path.clone()).or(args.out), args.check) {
         (Some(out), _) => {
             let cluster = args.cluster;
             let (servers, options) = (cluster.addresses().await?, cluster.options());
-            let doing = async || steps.words("waiting for a member to send a snapshot");
-            progress::during(
+            let doing = async || steps.to_text("waiting for a member to send a snapshot");
+            progress::show_during(
                 backup::create_with_id(&servers, &options, cluster.timeout, &out, reporter),
                 doing,
             )
             .await
         }
         (None, Some(file)) => {
-            let file = source(file);
+            let file = source_path(file);
             let check = move || backup::check_with_progress(&file, reporter).map(|it| (it, it.cluster_id));
             steps.blocking("checking the backup", check).await
         }
         (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
     };
-    let (Backup { index, pairs, bytes, .. }, id) = backup.map_err(refused)?;
+    let (Backup { index, pairs, bytes, .. }, id) = backup.map_err(to_failure)?;
     let id = id.map(|id| id.to_string());
     let of = id.as_ref().map_or(String::new(), |id| format!("; cluster id {id}"));
-    let words = || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::show(bytes));
+    let message =
+        || format!("everything up to entry {index}: {pairs} pairs, {}{of}", size::format_bytes(bytes));
     let object = || json!({ "index": index, "pairs": pairs, "bytes": bytes, "cluster_id": id });
     match spool {
         Some(spool) => {
-            spool.send().await?;
-            output::note(&if style == Style::Json {
+            spool.copy_to_stdout().await?;
+            output::print_note(&if style == Style::Json {
                 object().to_string()
             } else {
-                format!("raftmap: {}", words())
+                format!("raftmap: {}", message())
             });
         }
-        None => style.print(words, object)?,
+        None => style.print(message, object)?,
     }
     Ok(Exit::Done)
 }
 
 /// An invalid backup is a negative result of `--check` (exit code 1). One that was not checked is a storage error (exit code 5).
-pub(in crate::cli) fn refused(error: BackupError) -> Failure {
+pub(in crate::cli) fn to_failure(error: BackupError) -> Failure {
     let exit = match error {
         BackupError::Cluster(error) => return error.into(),
         BackupError::Source(SourceError::Terminal { .. }) => Exit::Usage,

@@ -8,35 +8,35 @@ use std::time::{Duration, Instant};
 use raftmap::{Clerk, Compared, Keys, Reads};
 use serde_json::json;
 
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::args::duration;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{self, Style};
 
 /// Timeout for closing a session. A session that is not closed expires.
-const CLOSE_MAX: Duration = Duration::from_millis(500);
+const CLOSE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The largest value that any cluster's limits allow: 1 MiB.
 const VALUE_MAX: u64 = 1 << 20;
 
 /// A client for one command, and the command's deadline.
-struct Session {
+struct OneShotClient {
     clerk: Clerk,
     end: Instant,
 }
 
-impl Session {
-    fn open(cluster: &Cluster) -> Result<Self, Failure> {
+impl OneShotClient {
+    fn open(cluster: &ClusterArgs) -> Result<Self, Failure> {
         let end = Instant::now() + cluster.timeout;
         Ok(Self { clerk: cluster.connect()?, end })
     }
 
-    fn left(&self) -> Duration {
+    fn time_left(&self) -> Duration {
         self.end.saturating_duration_since(Instant::now())
     }
 
     /// Closes the session (best effort), so that one-shot commands do not fill the session table.
     async fn close(self) {
-        let most = self.left().min(CLOSE_MAX);
+        let most = self.time_left().min(CLOSE_TIMEOUT);
         if !most.is_zero() {
             // If closing times out, the session expires.
             let _expires = tokio::time::timeout(most, self.clerk.with_deadline(most).close_session()).await;
@@ -45,20 +45,23 @@ impl Session {
 }
 
 /// Connects, makes one call, and closes the session. Only the call's result decides the exit code.
-pub(in crate::cli) async fn call<T, F>(cluster: &Cluster, make: impl FnOnce(Clerk) -> F) -> Result<T, Failure>
+pub(in crate::cli) async fn call_once<T, F>(
+    cluster: &ClusterArgs,
+    make: impl FnOnce(Clerk) -> F,
+) -> Result<T, Failure>
 where
     F: Future<Output = raftmap::Result<T>>,
 {
-    let session = Session::open(cluster)?;
+    let session = OneShotClient::open(cluster)?;
     let result = make(session.clerk.clone()).await;
     session.close().await;
     Ok(result?)
 }
 
 /// Returns `exit` even if the result could not be printed, because the operation has already taken effect.
-pub(in crate::cli) fn done(printed: std::io::Result<()>, exit: Exit) -> Outcome {
+pub(in crate::cli) fn exit_despite_print_error(printed: std::io::Result<()>, exit: Exit) -> Outcome {
     if let Err(error) = printed {
-        output::note(&format!("raftmap: done, but the result cannot be printed: {error}"));
+        output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }
     Ok(exit)
 }
@@ -121,20 +124,20 @@ pub(crate) struct Put {
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive)]
     ttl: Option<Duration>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Put {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, value, ttl) = (key_bytes(self.key), self.value.bytes()?, self.ttl);
-        let version = call(&self.cluster, |clerk| async move {
+        let version = call_once(&self.cluster, |clerk| async move {
             match ttl {
                 Some(ttl) => clerk.put_for(&key, &value, ttl).await,
                 None => clerk.put(&key, &value).await,
             }
         });
         let version = version.await?;
-        done(print_version(style, version), Exit::Done)
+        exit_despite_print_error(print_version(style, version), Exit::Done)
     }
 }
 
@@ -153,14 +156,15 @@ pub(crate) struct Append {
     #[command(flatten)]
     value: Value,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Append {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, value) = (key_bytes(self.key), self.value.bytes()?);
-        let version = call(&self.cluster, |clerk| async move { clerk.append(&key, &value).await }).await?;
-        done(print_version(style, version), Exit::Done)
+        let version =
+            call_once(&self.cluster, |clerk| async move { clerk.append(&key, &value).await }).await?;
+        exit_despite_print_error(print_version(style, version), Exit::Done)
     }
 }
 
@@ -179,20 +183,20 @@ pub(crate) struct Add {
     #[arg(default_value_t = 1, allow_negative_numbers = true)]
     by: i64,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Add {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, by) = (key_bytes(self.key), self.by);
-        let sum = call(&self.cluster, |clerk| async move {
+        let sum = call_once(&self.cluster, |clerk| async move {
             match clerk.add(&key, by).await {
                 Err(raftmap::Error::Undone(undone)) => Ok(Err(undone.why)),
                 other => other.map(Ok),
             }
         });
         let sum = sum.await?.map_err(|why| Failure::not_done(format!("nothing was added: {why}")))?;
-        done(style.print(|| sum.to_string(), || json!({ "sum": sum })), Exit::Done)
+        exit_despite_print_error(style.print(|| sum.to_string(), || json!({ "sum": sum })), Exit::Done)
     }
 }
 
@@ -206,16 +210,16 @@ pub(crate) struct Touch {
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_positive)]
     ttl: Duration,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Touch {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, ttl) = (key_bytes(self.key), self.ttl);
-        let existed = call(&self.cluster, |clerk| async move { clerk.touch(&key, ttl).await }).await?;
-        let words = || if existed { "touched" } else { "was absent" }.to_owned();
-        let printed = style.print(words, || json!({ "existed": existed }));
-        done(printed, if existed { Exit::Done } else { Exit::No })
+        let existed = call_once(&self.cluster, |clerk| async move { clerk.touch(&key, ttl).await }).await?;
+        let message = || if existed { "touched" } else { "was absent" }.to_owned();
+        let printed = style.print(message, || json!({ "existed": existed }));
+        exit_despite_print_error(printed, if existed { Exit::Done } else { Exit::No })
     }
 }
 
@@ -242,7 +246,7 @@ pub(crate) struct Get {
     #[arg(long, value_name = "VERSION", default_value_t = 0, hide_default_value = true)]
     seen: u64,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 fn parse_reads(text: &str) -> Result<Reads, String> {
@@ -259,22 +263,24 @@ impl Get {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, reads) = (key_bytes(self.key), if self.stale { Reads::Any } else { self.reads });
         let wanted = key.clone();
-        let found = call(&self.cluster, |clerk| async move {
+        let found = call_once(&self.cluster, |clerk| async move {
             clerk.saw(self.seen);
             clerk.with_reads(reads).get(&wanted).await
         });
         let found = found.await?;
         match (style, &found) {
-            (Style::Human, Some(found)) => output::bytes(&found.value)?,
-            (Style::Human, None) => output::note(&format!("raftmap: `{}` is absent", output::escape(&key))),
+            (Style::Human, Some(found)) => output::print_bytes(&found.value)?,
+            (Style::Human, None) => {
+                output::print_note(&format!("raftmap: `{}` is absent", output::escape(&key)))
+            }
             (Style::Json, found) => {
-                let mut object = output::keyed(&key);
+                let mut object = output::object_with_key(&key);
                 object.insert("found".into(), found.is_some().into());
                 object.insert("version".into(), found.as_ref().map_or(0, |found| found.version).into());
                 if let Some(found) = found {
                     output::insert_bytes(&mut object, "value", &found.value);
                 }
-                output::line(&serde_json::Value::from(object).to_string())?;
+                output::print_line(&serde_json::Value::from(object).to_string())?;
             }
         }
         Ok(if found.is_some() { Exit::Done } else { Exit::No })
@@ -296,7 +302,7 @@ pub(crate) struct Delete {
     #[arg(long, group = "what")]
     all: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Delete {
@@ -310,17 +316,17 @@ impl Delete {
             }
             return delete_all(&self.cluster, &prefix, style).await;
         };
-        let existed = call(&self.cluster, |clerk| async move { clerk.delete(&key).await }).await?;
-        let words = || if existed { "deleted" } else { "was absent" }.to_owned();
-        let printed = style.print(words, || json!({ "existed": existed }));
-        done(printed, if existed { Exit::Done } else { Exit::No })
+        let existed = call_once(&self.cluster, |clerk| async move { clerk.delete(&key).await }).await?;
+        let message = || if existed { "deleted" } else { "was absent" }.to_owned();
+        let printed = style.print(message, || json!({ "existed": existed }));
+        exit_despite_print_error(printed, if existed { Exit::Done } else { Exit::No })
     }
 }
 
-async fn delete_all(cluster: &Cluster, prefix: &[u8], style: Style) -> Outcome {
+async fn delete_all(cluster: &ClusterArgs, prefix: &[u8], style: Style) -> Outcome {
     let (clerk, mut deleted) = (cluster.connect()?, 0);
     let result = clerk.delete_all_counting(Keys::prefix(prefix), &mut deleted).await;
-    let _expires = clerk.with_deadline(CLOSE_MAX).close_session().await;
+    let _expires = clerk.with_deadline(CLOSE_TIMEOUT).close_session().await;
     result.map_err(|error| match error {
         raftmap::Error::Unknown(_) | raftmap::Error::SessionExpired => Failure::new(
             Exit::Unknown,
@@ -332,7 +338,7 @@ async fn delete_all(cluster: &Cluster, prefix: &[u8], style: Style) -> Outcome {
         error => error.into(),
     })?;
     let printed = style.print(|| format!("{deleted} keys deleted"), || json!({ "deleted": deleted }));
-    done(printed, if deleted > 0 { Exit::Done } else { Exit::No })
+    exit_despite_print_error(printed, if deleted > 0 { Exit::Done } else { Exit::No })
 }
 
 /// Store a value if the key still has this version; exit code 1 if it has another one.
@@ -352,22 +358,28 @@ pub(crate) struct Cas {
     #[command(flatten)]
     value: Value,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Cas {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let (key, version, value) = (key_bytes(self.key), self.version, self.value.bytes()?);
         let compared =
-            call(&self.cluster, |clerk| async move { clerk.compare_and_put(&key, version, &value).await });
+            call_once(
+                &self.cluster,
+                |clerk| async move { clerk.compare_and_put(&key, version, &value).await },
+            );
         match compared.await? {
             Compared::Swapped { version } => {
                 let json = || json!({ "swapped": true, "version": version });
-                done(style.print(|| format!("version {version}"), json), Exit::Done)
+                exit_despite_print_error(style.print(|| format!("version {version}"), json), Exit::Done)
             }
             Compared::Mismatch { current } => {
-                let words = || format!("not stored: the version is {current}, not {version}");
-                done(style.print(words, || json!({ "swapped": false, "current": current })), Exit::No)
+                let message = || format!("not stored: the version is {current}, not {version}");
+                exit_despite_print_error(
+                    style.print(message, || json!({ "swapped": false, "current": current })),
+                    Exit::No,
+                )
             }
         }
     }

@@ -11,7 +11,7 @@ use raftmap::net::identity::{
 use serde_json::json;
 
 use super::member;
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 
@@ -85,7 +85,7 @@ pub(crate) enum Command {
         #[arg(value_name = "PATH|FINGERPRINT")]
         key: String,
         #[command(flatten)]
-        cluster: Cluster,
+        cluster: ClusterArgs,
     },
     /// Print an identity's owner and its key's fingerprint
     #[command(after_help = "Example: raftmap cert show secrets/node-1")]
@@ -118,47 +118,47 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
                 Some(dir) => {
                     authority_for(dir).map_err(|error| Failure::new(Exit::Storage, chain(&error)))?
                 }
-                None => name.map_or_else(Authority::new, Authority::named).map_err(refused)?,
+                None => name.map_or_else(Authority::new, Authority::named).map_err(to_failure)?,
             };
-            authority.save(&out).map_err(refused)?;
-            told(style, &format!("the authority of cluster {}", authority.cluster()), &out)
+            authority.save(&out).map_err(to_failure)?;
+            print_issued(style, &format!("the authority of cluster {}", authority.cluster()), &out)
         }
         Command::Node { cluster, id, out } => {
-            identity::issue_node(&cluster, id, &out).map_err(refused)?;
-            told(style, &format!("the identity of node {id}"), &out)
+            identity::issue_node(&cluster, id, &out).map_err(to_failure)?;
+            print_issued(style, &format!("the identity of node {id}"), &out)
         }
         Command::Client { cluster, name, read, write, out } => {
             let issued = match rights(&name, read, write)? {
                 Some(rights) => identity::issue_restricted_client(&cluster, &name, &rights, &out),
                 None => identity::issue_client(&cluster, &name, &out),
             };
-            issued.map_err(refused)?;
-            told(style, &format!("the identity of client {name}"), &out)
+            issued.map_err(to_failure)?;
+            print_issued(style, &format!("the identity of client {name}"), &out)
         }
         Command::NewAuthority { cluster: dir } => {
-            let cluster = identity::new_authority(&dir).map_err(not_exchanged)?;
+            let cluster = identity::new_authority(&dir).map_err(rotation_failure)?;
             let next = format!(
                 "give every member and client a new identity, then run: raftmap cert drop-authority --cluster {}",
                 dir.display()
             );
-            exchanged(style, &format!("another authority of cluster {cluster}"), &dir, &next)
+            print_rotation_step(style, &format!("another authority of cluster {cluster}"), &dir, &next)
         }
         Command::DropAuthority { cluster: dir } => {
-            let cluster = identity::drop_authority(&dir).map_err(not_exchanged)?;
+            let cluster = identity::drop_authority(&dir).map_err(rotation_failure)?;
             let next = format!(
                 "copy {} to every member and client, over the one that they have",
                 dir.join("ca.pem").display()
             );
-            exchanged(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
+            print_rotation_step(style, &format!("the only authority of cluster {cluster}"), &dir, &next)
         }
         Command::Revoke { key, cluster } => {
-            let key = fingerprint(&key, cluster.options().identity.as_deref())?;
-            cluster.connect()?.revoke_key(key.0).await.map_err(member::refused)?;
+            let key = fingerprint_of_argument(&key, cluster.options().identity.as_deref())?;
+            cluster.connect()?.revoke_key(key.0).await.map_err(member::to_failure)?;
             print(style, || format!("key {key} is revoked"), || json!({ "revoked": key.to_string() }))
         }
         Command::Show { path } => {
-            let shown = identity::show(&path).map_err(refused)?;
-            print(style, || in_words(&shown), || in_json(&shown))
+            let shown = identity::show(&path).map_err(to_failure)?;
+            print(style, || identity_text(&shown), || identity_json(&shown))
         }
     }
 }
@@ -178,9 +178,9 @@ fn rights(name: &str, read: Vec<OsString>, write: Vec<OsString>) -> Result<Optio
 }
 
 /// The fingerprint of the certificate or identity at the path `key`, or else `key` parsed as a fingerprint.
-fn fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
+fn fingerprint_of_argument(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
     if Path::new(key).exists() {
-        let shown = identity::show(Path::new(key)).map_err(refused)?;
+        let shown = identity::show(Path::new(key)).map_err(to_failure)?;
         // A certificate of another cluster is a mix-up: revoking it would leave the intended key valid.
         if own
             .and_then(|own| identity::show(own).ok())
@@ -193,7 +193,7 @@ fn fingerprint(key: &str, own: Option<&Path>) -> Result<Fingerprint, Failure> {
     key.parse().map_err(|why| Failure::usage(format!("there is no file {key:?}, and {why}")))
 }
 
-fn in_words(shown: &Shown) -> String {
+fn identity_text(shown: &Shown) -> String {
     let Shown { name, fingerprint, authorities, signed_by, .. } = shown;
     let signed_by = match (authorities, signed_by) {
         (0, _) => String::new(),
@@ -203,7 +203,7 @@ fn in_words(shown: &Shown) -> String {
     format!("{} of cluster {}\nfingerprint  {fingerprint}{signed_by}", name.role, name.cluster)
 }
 
-fn in_json(shown: &Shown) -> serde_json::Value {
+fn identity_json(shown: &Shown) -> serde_json::Value {
     json!({
         "role": shown.name.role.to_string(),
         "cluster": shown.name.cluster.to_string(),
@@ -213,19 +213,19 @@ fn in_json(shown: &Shown) -> serde_json::Value {
     })
 }
 
-fn not_exchanged(error: ExchangeError) -> Failure {
+fn rotation_failure(error: ExchangeError) -> Failure {
     match error {
-        ExchangeError::Files(error) => refused(error),
+        ExchangeError::Files(error) => to_failure(error),
         error => Failure::new(Exit::No, chain(&error)),
     }
 }
 
 /// An invalid name or a missing directory is a usage error. The other errors concern the files themselves.
-fn refused(error: IdentityError) -> Failure {
-    let words = chain(&error);
+fn to_failure(error: IdentityError) -> Failure {
+    let message = chain(&error);
     match error {
-        IdentityError::ClientName { .. } | IdentityError::NodeId => Failure::usage(words),
-        IdentityError::Io { source, .. } if source.kind() == ErrorKind::NotFound => Failure::usage(words),
+        IdentityError::ClientName { .. } | IdentityError::NodeId => Failure::usage(message),
+        IdentityError::Io { source, .. } if source.kind() == ErrorKind::NotFound => Failure::usage(message),
         IdentityError::Io { .. }
         | IdentityError::Exists { .. }
         | IdentityError::Permissions { .. }
@@ -233,23 +233,23 @@ fn refused(error: IdentityError) -> Failure {
         | IdentityError::Malformed { .. }
         | IdentityError::WrongRole { .. }
         | IdentityError::Needed { .. }
-        | IdentityError::Make(_) => Failure::not_done(words),
+        | IdentityError::Make(_) => Failure::not_done(message),
     }
 }
 
-fn told(style: Style, made: &str, dir: &Path) -> Outcome {
+fn print_issued(style: Style, made: &str, dir: &Path) -> Outcome {
     let human = || format!("{made} is in {}; keep its key to yourself", dir.display());
     print(style, human, || json!({ "made": made, "dir": dir }))
 }
 
-fn exchanged(style: Style, made: &str, dir: &Path, next: &str) -> Outcome {
+fn print_rotation_step(style: Style, made: &str, dir: &Path, next: &str) -> Outcome {
     let human = || format!("{made} is in {}; {next}", dir.display());
     print(style, human, || json!({ "made": made, "dir": dir, "next": next }))
 }
 
 fn print(style: Style, human: impl FnOnce() -> String, json: impl FnOnce() -> serde_json::Value) -> Outcome {
     if let Err(error) = style.print(human, json) {
-        output::note(&format!("raftmap: done, but the result cannot be printed: {error}"));
+        output::print_note(&format!("raftmap: done, but the result cannot be printed: {error}"));
     }
     Ok(Exit::Done)
 }

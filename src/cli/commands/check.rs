@@ -28,7 +28,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) fn run(args: &Args, style: Style) -> Outcome {
-    let input = files::open(&args.file)
+    let input = files::open_text(&args.file)
         .map_err(|error| Failure::usage(format!("cannot open {}: {error}", args.file.display())))?;
     let history = lines::read(input).map_err(|error| {
         Failure::usage(format!("{} is not a valid history: {error}", args.file.display()))

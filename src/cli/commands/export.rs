@@ -12,13 +12,13 @@ use raftmap::{Clerk, Page, Pair, Scan, WithTtl};
 use serde_json::Value;
 
 use super::backup;
-use super::scan::cut_short;
-use crate::cli::args::cluster::Cluster;
+use super::scan::scan_failure;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::args::size;
 use crate::cli::args::spool;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, List, ListStyle};
-use crate::cli::terminal::progress::{Progress, StatusLine, Steps};
+use crate::cli::terminal::progress::{LatestStep, Progress, StatusLine};
 
 const HELP: &str = "\
 One line per pair, in key order: {\"key\":\"color\",\"value\":\"green\",\"version\":812}. Bytes that are not UTF-8 are in \
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     #[arg(long)]
     prefix: Option<std::ffi::OsString>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 enum Source {
@@ -62,11 +62,11 @@ enum Source {
 }
 
 /// What a source gives.
-enum Item {
+enum ExportItem {
     /// The line of a pair, and the bytes of its key and its value.
     Line(Value, usize),
     /// A pair without the prefix.
-    Passed,
+    Skipped,
     /// Keys that may be left out, in words.
     Lost(String),
 }
@@ -81,14 +81,14 @@ impl Source {
         if !OsFs.identify(&path).is_ok_and(|kind| kind.is_some_and(|kind| kind.is_directory())) {
             return Checked::open(&path, progress)
                 .map(|checked| Self::Backup(checked.into()))
-                .map_err(backup::refused);
+                .map_err(backup::to_failure);
         }
         let found = match skip_damaged {
             true => restore::look_past_damage(&path, progress),
             false => restore::look_with_progress(std::slice::from_ref(&path), progress),
         };
         let found = found.map_err(|error| match error {
-            RestoreError::NoBeginning if !skip_damaged => super::restore::refused(error)
+            RestoreError::NoBeginning if !skip_damaged => super::restore::to_failure(error)
                 .and("if a table has a damaged block, --skip-damaged exports the other keys"),
             RestoreError::Snapshot(SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. })
                 if skip_damaged =>
@@ -96,7 +96,7 @@ impl Source {
                 Failure::new(Exit::No, chain(&error))
                     .and("a later entry of the log clears a range, and its outcome is unknown: use a backup")
             }
-            error => super::restore::refused(error),
+            error => super::restore::to_failure(error),
         })?;
         match found.sources().iter().find_map(|source| source.damage.as_ref()) {
             Some(damage) => Err(Failure::new(Exit::No, damage).and(
@@ -120,20 +120,20 @@ impl Source {
     async fn export(
         &self,
         prefix: &[u8],
-        mut take: impl FnMut(Item) -> Result<(), Failure>,
+        mut take: impl FnMut(ExportItem) -> Result<(), Failure>,
     ) -> Result<(), Failure> {
         let line = |key: &[u8], value: &[u8], version, ttl| {
-            Item::Line(pairs::pair(key, value, version, ttl), key.len() + value.len())
+            ExportItem::Line(pairs::pair(key, value, version, ttl), key.len() + value.len())
         };
         match self {
             Self::Cluster(clerk) => {
                 let mut rest = Some(Scan::prefix(prefix));
                 while let Some(scan) = rest {
-                    let failed = |error| cut_short(error, scan.after.as_deref());
+                    let failed = |error| scan_failure(error, scan.after.as_deref());
                     let page = clerk.scan(scan.clone()).await.map_err(failed)?;
                     let mut bytes = page.pairs.iter().map(|pair| pair.key.len() + pair.value.len()).sum();
-                    for line in lines_of(clerk, &page).await.map_err(failed)? {
-                        take(Item::Line(line, std::mem::take(&mut bytes)))?;
+                    for line in page_as_json_lines(clerk, &page).await.map_err(failed)? {
+                        take(ExportItem::Line(line, std::mem::take(&mut bytes)))?;
                     }
                     rest = scan.next(&page);
                 }
@@ -141,29 +141,31 @@ impl Source {
             Self::Backup(checked) => checked
                 .for_each(|pair, ttl| match pair.key.starts_with(prefix) {
                     true => take(line(pair.key, pair.value, pair.version, ttl)),
-                    false => take(Item::Passed),
+                    false => take(ExportItem::Skipped),
                 })
-                .map_err(backup::refused)??,
+                .map_err(backup::to_failure)??,
             Self::Directory(found) => found
                 .for_each(prefix, |exported| {
                     take(match exported {
                         Exported::Pair(pair, ttl) => line(pair.key, pair.value, pair.version, ttl),
-                        Exported::LostKey(key) => Item::Lost(format!("the key \"{}\"", key.escape_ascii())),
-                        Exported::LostKeys(from, below) => Item::Lost(format!(
+                        Exported::LostKey(key) => {
+                            ExportItem::Lost(format!("the key \"{}\"", key.escape_ascii()))
+                        }
+                        Exported::LostKeys(from, below) => ExportItem::Lost(format!(
                             "the keys from \"{}\" to before \"{}\"",
                             from.escape_ascii(),
                             below.escape_ascii()
                         )),
                     })
                 })
-                .map_err(super::restore::refused)??,
+                .map_err(super::restore::to_failure)??,
         }
         Ok(())
     }
 }
 
 /// The JSON lines of a page, with TTLs, which takes a second read. Keys that were deleted or expired since are omitted.
-pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
+pub(in crate::cli) async fn page_as_json_lines(clerk: &Clerk, page: &Page) -> raftmap::Result<Vec<Value>> {
     let found = match clerk.ttls_of(&page.pairs).await {
         // Version 0.1.0 has no TTLs.
         Err(raftmap::Error::Unsupported(_)) => {
@@ -184,9 +186,9 @@ pub(in crate::cli) async fn lines_of(clerk: &Clerk, page: &Page) -> raftmap::Res
 pub(crate) async fn run(args: Args) -> Outcome {
     let source = match args.from {
         Some(from) => {
-            let steps = Steps::default();
+            let steps = LatestStep::default();
             let reporter = steps.reporter();
-            let read = move || Source::read(spool::source(from), args.skip_damaged, reporter);
+            let read = move || Source::read(spool::source_path(from), args.skip_damaged, reporter);
             steps.blocking("reading the source", read).await?
         }
         None => Source::Cluster(args.cluster.connect()?),
@@ -197,17 +199,17 @@ pub(crate) async fn run(args: Args) -> Outcome {
     let (mut count, mut bytes, mut losses) = (0, 0, 0);
     let take = |item| {
         match item {
-            Item::Line(line, length) => {
+            ExportItem::Line(line, length) => {
                 (count, bytes) = (count + 1, bytes + length as u64);
                 list.push(String::new, || line)?;
             }
-            Item::Passed => {}
-            Item::Lost(keys) => {
+            ExportItem::Skipped => {}
+            ExportItem::Lost(keys) => {
                 losses += 1;
-                output::note(&format!("raftmap: damage may have left out {keys}"));
+                output::print_note(&format!("raftmap: damage may have left out {keys}"));
             }
         }
-        progress.tell(|| format!("{count} pairs, {}", size::show(bytes)));
+        progress.report_if_due(|| format!("{count} pairs, {}", size::format_bytes(bytes)));
         Ok(())
     };
     let exported = source.export(args.prefix.unwrap_or_default().as_encoded_bytes(), take).await;
@@ -216,7 +218,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
             .and("import it with --partial, and take the keys named above from a backup")
     });
     if let Some(failure) = exported.err().or(incomplete) {
-        list.break_off();
+        list.abandon();
         return Err(failure);
     }
     list.push(String::new, || pairs::end(count, index))?;

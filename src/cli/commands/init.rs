@@ -8,7 +8,7 @@ use raftmap::{Address, ConnectOptions};
 use serde_json::json;
 use tokio::sync::watch;
 
-use crate::cli::args::commas::{Items, items};
+use crate::cli::args::commas::{CommaList, comma_separated};
 use crate::cli::args::{duration, members};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::Style;
@@ -33,8 +33,8 @@ Example:
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// All initial members
-    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = items(members::parse), required = true)]
-    peers: Vec<Items<(u64, Address)>>,
+    #[arg(long, value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse), required = true)]
+    peers: Vec<CommaList<(u64, Address)>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
@@ -47,20 +47,20 @@ pub(crate) async fn run(Args { peers, identity, timeout }: Args, style: Style) -
     let peers = peers.concat();
     let options = ConnectOptions { identity };
     let state = watch::Sender::new("waiting for all nodes to answer".to_owned());
-    let init = admin::init_with_progress(&peers, &options, timeout, |words| {
-        state.send_replace(words.into());
+    let init = admin::init_with_progress(&peers, &options, timeout, |message| {
+        state.send_replace(message.into());
     });
-    let cluster = progress::during(init, async || state.borrow().clone()).await.map_err(failure)?;
+    let cluster = progress::show_during(init, async || state.borrow().clone()).await.map_err(to_failure)?;
     let (id, created) = (cluster.cluster_id, cluster.created);
-    let words = || match created {
+    let message = || match created {
         true => format!("cluster {id} is bootstrapped, and serves"),
         false => format!("cluster {id} exists, and serves"),
     };
-    style.print(words, || json!({ "cluster_id": id.to_string(), "created": created }))?;
+    style.print(message, || json!({ "cluster_id": id.to_string(), "created": created }))?;
     Ok(Exit::Done)
 }
 
-fn failure(error: InitError) -> Failure {
+fn to_failure(error: InitError) -> Failure {
     let exit = match error {
         InitError::Members(_) | InitError::Connect(_) => Exit::Usage,
         InitError::NotReady(_) => Exit::NotDone,

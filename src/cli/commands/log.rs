@@ -50,17 +50,19 @@ fn verify(dir: &Path, style: Style) -> Outcome {
             tables.push((table.path, if table.in_force { "table in force" } else { "superfluous table" }))
         },
     )
-    .map_err(refused)?;
+    .map_err(to_failure)?;
     findings.append(&mut tables);
-    style.print(|| sound_words(&findings, &summary), || sound_json(&findings, &summary))?;
+    style.print(|| intact_text(&findings, &summary), || intact_json(&findings, &summary))?;
     Ok(Exit::Done)
 }
 
 /// Corruption is a negative result (exit code 1). Any other error prevented the check (exit code 5).
-fn refused(error: OpenError) -> Failure {
-    let words = crate::cli::exit::chain(&error);
+fn to_failure(error: OpenError) -> Failure {
+    let message = crate::cli::exit::chain(&error);
     let exit = match error {
-        OpenError::Damaged(damage) => return Failure::new(Exit::No, words).with_details(details(&damage)),
+        OpenError::Damaged(damage) => {
+            return Failure::new(Exit::No, message).with_details(damage_fields(&damage));
+        }
         OpenError::InUse { .. }
         | OpenError::WrongIdentity { .. }
         | OpenError::Version { .. }
@@ -70,11 +72,11 @@ fn refused(error: OpenError) -> Failure {
         | OpenError::Options { .. }
         | OpenError::Io { .. } => Exit::Storage,
     };
-    Failure::new(exit, words)
+    Failure::new(exit, message)
 }
 
 /// The location of the corruption. `index` and `term` are `null` if the entry cannot be identified.
-fn details(damage: &Damage) -> Map<String, Value> {
+fn damage_fields(damage: &Damage) -> Map<String, Value> {
     let fields = [
         ("sound", false.into()),
         ("path", json!(damage.path)),
@@ -87,9 +89,9 @@ fn details(damage: &Damage) -> Map<String, Value> {
 }
 
 /// An intact file, and what it is.
-type Described = (PathBuf, &'static str);
+type IntactFile = (PathBuf, &'static str);
 
-fn describe(finding: Finding) -> Described {
+fn describe(finding: Finding) -> IntactFile {
     match finding {
         Finding::Segment { path, part: Part::Sealed } => (path, "sealed segment"),
         Finding::Segment { path, part: Part::Tail } => (path, "segment in use"),
@@ -100,7 +102,7 @@ fn describe(finding: Finding) -> Described {
     }
 }
 
-fn sound_words(findings: &[Described], summary: &Summary) -> String {
+fn intact_text(findings: &[IntactFile], summary: &Summary) -> String {
     let mut lines: Vec<String> =
         findings.iter().map(|(path, what)| format!("{}: {what}, sound", path.display())).collect();
     let snapshot = summary.snapshot.map_or("none".into(), |snapshot| snapshot.position.to_string());
@@ -111,7 +113,7 @@ fn sound_words(findings: &[Described], summary: &Summary) -> String {
     lines.join("\n")
 }
 
-fn sound_json(findings: &[Described], summary: &Summary) -> Value {
+fn intact_json(findings: &[IntactFile], summary: &Summary) -> Value {
     let files: Vec<Value> =
         findings.iter().map(|(path, what)| json!({ "path": path, "what": what })).collect();
     json!({
@@ -135,18 +137,18 @@ fn dump(dir: &Path, style: Style) -> Outcome {
     let mut printed = Ok(());
     let read = storage::dump(OsFs, dir, |line| {
         if printed.is_ok() {
-            printed = list.push(|| line_words(&line), || line_json(&line));
+            printed = list.push(|| dump_line_text(&line), || dump_line_json(&line));
         }
     });
     if let Err(error) = read {
-        list.break_off();
-        return Err(refused(error));
+        list.abandon();
+        return Err(to_failure(error));
     }
     printed.and_then(|()| list.end(&[]))?;
     Ok(Exit::Done)
 }
 
-fn line_words(line: &DumpLine) -> String {
+fn dump_line_text(line: &DumpLine) -> String {
     match line {
         DumpLine::Segment { path, id, capacity } => {
             format!("segment {id}: {} of {capacity} bytes", path.display())
@@ -159,7 +161,7 @@ fn line_words(line: &DumpLine) -> String {
     }
 }
 
-fn line_json(line: &DumpLine) -> Value {
+fn dump_line_json(line: &DumpLine) -> Value {
     match line {
         DumpLine::Segment { path, id, capacity } => {
             json!({ "segment": id, "path": path, "capacity": capacity })

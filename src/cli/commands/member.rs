@@ -6,7 +6,7 @@ use raftmap::status::role;
 use raftmap::{Clerk, ClusterUuid, MemberError, MemberStatus, Members};
 use serde_json::{Value, json};
 
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress;
@@ -33,9 +33,9 @@ pub(crate) enum Command {
     #[command(
         after_help = "Exit codes: 0 removed, 1 refused, 3 started but not committed in time, 4 no server responded."
     )]
-    Remove(One),
+    Remove(MemberIdArgs),
     /// Allow a removed node to join again; it needs an empty data directory
-    Allow(One),
+    Allow(MemberIdArgs),
     /// Transfer leadership to the given member, or to any other
     #[command(
         after_help = "Exit codes: 0 transferred, 1 refused, 3 requested but no result seen in time, 4 not requested."
@@ -52,16 +52,16 @@ Exit codes: 0 the leader responded, 4 no leader responded.";
 #[derive(Debug, clap::Args)]
 pub(crate) struct List {
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct One {
+pub(crate) struct MemberIdArgs {
     /// The member's id
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: u64,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -70,7 +70,7 @@ pub(crate) struct Lead {
     #[arg(value_parser = clap::value_parser!(u64).range(1..))]
     id: Option<u64>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 pub(crate) async fn run(command: Command, style: Style) -> Outcome {
@@ -78,37 +78,37 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
         Command::List(List { cluster }) => {
             let clerk = cluster.connect()?;
             let (members, cluster_id) = (clerk.members().await?, clerk.cluster_id());
-            style.print(|| list(&members, cluster_id), || object(&members, cluster_id))?;
+            style.print(|| members_table(&members, cluster_id), || members_json(&members, cluster_id))?;
         }
-        Command::Remove(One { id, cluster }) => {
+        Command::Remove(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
             let remove = async {
                 let was_member = clerk.members().await?.get(id).is_some();
-                let is_holder = gauge(&clerk, "raft_version_held_by_now").await == Some(id);
-                let members = clerk.remove_member(id).await.map_err(refused)?;
+                let is_holder = read_gauge(&clerk, "raft_version_held_by_now").await == Some(id);
+                let members = clerk.remove_member(id).await.map_err(to_failure)?;
                 if is_holder {
-                    output::note(&format!(
+                    output::print_note(&format!(
                         "raftmap: node {id} was the last member with an earlier release or --max-protocol: the cluster version \
                          rises, and no member can then be downgraded to that release"
                     ));
                 }
                 Ok::<_, Failure>((
-                    if was_member { "is out".into() } else { no_member(id, &members) },
+                    if was_member { "is out".into() } else { non_member_text(id, &members) },
                     members,
                 ))
             };
-            let (state, members) = progress::during(remove, async || waits_for(&clerk).await).await?;
+            let (state, members) = progress::show_during(remove, async || waiting_text(&clerk).await).await?;
             style.print(
-                || format!("node {id} {state}; {}", tolerance(&members)),
-                || object(&members, clerk.cluster_id()),
+                || format!("node {id} {state}; {}", tolerance_text(&members)),
+                || members_json(&members, clerk.cluster_id()),
             )?;
         }
-        Command::Allow(One { id, cluster }) => {
+        Command::Allow(MemberIdArgs { id, cluster }) => {
             let clerk = cluster.connect()?;
-            let members = clerk.allow_member(id).await.map_err(refused)?;
+            let members = clerk.allow_member(id).await.map_err(to_failure)?;
             style.print(
                 || format!("node {id} may join, with an empty directory"),
-                || object(&members, clerk.cluster_id()),
+                || members_json(&members, clerk.cluster_id()),
             )?;
         }
         Command::Lead(Lead { id, cluster }) => {
@@ -120,19 +120,19 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
 }
 
 /// A gauge of the server that has answered last, if it reports that one at once.
-pub(super) async fn gauge(clerk: &Clerk, name: &str) -> Option<u64> {
+pub(super) async fn read_gauge(clerk: &Clerk, name: &str) -> Option<u64> {
     clerk.with_deadline(Duration::from_secs(2)).server_metrics().await.ok()?.counters.get(name).copied()
 }
 
 /// At cluster version 1, the cluster keeps no list of removed ids.
-fn no_member(id: u64, members: &Members) -> String {
+fn non_member_text(id: u64, members: &Members) -> String {
     match members.level > 1 {
         true => format!("was no member, and stays out until: raftmap member allow {id}"),
         false => "was no member".into(),
     }
 }
 
-async fn waits_for(clerk: &Clerk) -> String {
+async fn waiting_text(clerk: &Clerk) -> String {
     let members = clerk.with_deadline(Duration::from_millis(500)).members().await;
     format!(
         "waiting for {}",
@@ -150,13 +150,13 @@ async fn transfer_leadership(clerk: &Clerk, to: Option<u64>) -> Result<u64, Fail
                     "the outcome is unknown: waiting for {waits_for}; `raftmap status` shows which node leads"
                 ),
             ),
-            error => refused(error),
+            error => to_failure(error),
         })
     };
-    progress::during(transfer, async || waits_for(clerk).await).await
+    progress::show_during(transfer, async || waiting_text(clerk).await).await
 }
 
-pub(in crate::cli) fn refused(error: MemberError) -> Failure {
+pub(in crate::cli) fn to_failure(error: MemberError) -> Failure {
     match error {
         MemberError::Call(error) => error.into(),
         error @ MemberError::Unfinished { .. } => Failure::new(Exit::Unknown, chain(&error)),
@@ -165,7 +165,7 @@ pub(in crate::cli) fn refused(error: MemberError) -> Failure {
 }
 
 /// Formats how many more voters may fail.
-pub(in crate::cli) fn tolerance(members: &Members) -> String {
+pub(in crate::cli) fn tolerance_text(members: &Members) -> String {
     let voters = match members.voters() {
         1 => "the only voter".into(),
         voters => format!("of {voters} voters"),
@@ -190,10 +190,10 @@ fn is_reachable(member: &MemberStatus) -> bool {
     member.heard_ms.is_some_and(|ms| ms < 1_000)
 }
 
-fn list(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
+fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     let rows: Vec<Vec<String>> = members.members.iter().map(|member| cells(members, member)).collect();
-    let table = output::table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
-    let mut lines = vec![table, tolerance(members)];
+    let table = output::format_table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
+    let mut lines = vec![table, tolerance_text(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     if members.level == 1 {
         lines.push("membership cannot change until every member is up and supports protocol 2".into());
@@ -219,14 +219,14 @@ fn cells(members: &Members, member: &MemberStatus) -> Vec<String> {
     ]
 }
 
-fn heard(ms: u64) -> String {
+fn last_heard_text(ms: u64) -> String {
     match ms {
         0..1_000 => "now".into(),
         _ => format!("{} s ago", ms / 1_000),
     }
 }
 
-fn object(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
+fn members_json(members: &Members, cluster_id: Option<ClusterUuid>) -> Value {
     let one = |member: &MemberStatus| {
         json!({
             "id": member.id,
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_change_that_has_begun_is_not_called_refused() {
-        let exit = |error| refused(error).print(Style::Human) as u8;
+        let exit = |error| to_failure(error).print(Style::Human) as u8;
         assert_eq!(
             [MemberError::Unfinished { waits_for: "it".into() }, MemberError::LastVoter].map(exit),
             [3, 1]
@@ -281,8 +281,8 @@ mod tests {
 
     #[test]
     fn how_much_may_fail_is_said_in_words() {
-        let check = |tolerates, voters, words| {
-            assert_eq!(tolerance(&members(tolerates, &vec![MemberRole::Voter; voters])), words);
+        let check = |tolerates, voters, message| {
+            assert_eq!(tolerance_text(&members(tolerates, &vec![MemberRole::Voter; voters])), message);
         };
         check(Some(1), 3, "of 3 voters 1 may fail");
         check(Some(0), 2, "of 2 voters none may fail");
@@ -294,7 +294,7 @@ mod tests {
     fn the_cluster_id_is_shown_and_a_member_that_the_leader_does_not_hear_is_marked() {
         let (mut members, id) = (members(Some(0), &[MemberRole::Voter; 4]), ClusterUuid::from_bytes([1; 16]));
         members.members[3].heard_ms = Some(50);
-        let (list, object) = (list(&members, Some(id)), object(&members, Some(id)));
+        let (list, object) = (members_table(&members, Some(id)), members_json(&members, Some(id)));
         let marked: Vec<bool> =
             list.lines().skip(1).take(4).map(|line| line.contains("unreachable")).collect();
         assert_eq!(marked, [false, true, true, false], "{list}");
@@ -309,6 +309,6 @@ mod tests {
     fn each_member_has_a_row_and_what_is_under_way_a_line() {
         let mut members = members(Some(0), &[MemberRole::Voter, MemberRole::Voter, MemberRole::Joining]);
         members.waits_for = Some("node 3: 812 MiB to come".into());
-        crate::cli::tests::snapshot("member_list", &list(&members, None));
+        crate::cli::tests::assert_snapshot("member_list", &members_table(&members, None));
     }
 }

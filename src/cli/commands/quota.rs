@@ -3,9 +3,9 @@
 use raftmap::cluster::{Quota, QuotaSource};
 use serde_json::json;
 
-use super::member::{gauge, refused};
-use crate::cli::args::cluster::Cluster;
-use crate::cli::args::size::{self, Bound};
+use super::member::{read_gauge, to_failure};
+use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, Style};
 
@@ -26,51 +26,51 @@ Examples:
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     /// The new quota; `auto` returns to the default, and 1 freezes the map's size
-    #[arg(value_name = "SIZE", value_parser = parse)]
-    set: Option<Bound>,
+    #[arg(value_name = "SIZE", value_parser = parse_quota)]
+    set: Option<SizeLimit>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
-fn parse(text: &str) -> Result<Bound, String> {
+fn parse_quota(text: &str) -> Result<SizeLimit, String> {
     match text {
-        "auto" => Ok(Bound(None)),
-        "1" => Ok(Bound(Some(1))),
-        _ => size::parse_with_unit_below::<{ 64 << 10 }>(text).map(|bytes| Bound(Some(bytes))),
+        "auto" => Ok(SizeLimit(None)),
+        "1" => Ok(SizeLimit(Some(1))),
+        _ => size::parse_with_unit_below::<{ 64 << 10 }>(text).map(|bytes| SizeLimit(Some(bytes))),
     }
 }
 
 /// Sets the quota if one is given, and prints it.
 pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
     let clerk = cluster.connect()?;
-    if let Some(Bound(bytes)) = set {
-        clerk.set_quota(bytes).await.map_err(refused)?;
+    if let Some(SizeLimit(bytes)) = set {
+        clerk.set_quota(bytes).await.map_err(to_failure)?;
     }
-    let has_set = matches!(set, Some(Bound(Some(_))));
+    let has_set = matches!(set, Some(SizeLimit(Some(_))));
     let Quota { used, limit, set, automatic, set_by, .. } = clerk.quota().await?;
     style.print(
-        || usage(used, limit, set_by),
+        || usage_text(used, limit, set_by),
         || {
             let set_by = set_by.map(|source| source.to_string());
             json!({ "used_bytes": used, "quota_bytes": limit, "set_bytes": set, "automatic_bytes": automatic, "set_by": set_by })
         },
     )?;
     if let Some(bytes) = set.filter(|bytes| has_set && (*bytes <= used || *bytes == 1)) {
-        output::note(&format!(
+        output::print_note(&format!(
             "raftmap: a quota of {} leaves no room, so writes that grow the map are refused from now on; \
              `raftmap quota auto` returns to the default",
-            size::show(bytes)
+            size::format_bytes(bytes)
         ));
     }
-    if has_set && gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version < 3) {
-        output::note(
+    if has_set && read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version < 3) {
+        output::print_note(
             "raftmap: the cluster has a quota, so no member can be downgraded to release 0.2.0 any more",
         );
     }
     if let Some(automatic) = automatic.filter(|automatic| set > Some(*automatic)) {
-        let fits = size::show(automatic);
-        let has_tables = gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version >= 4);
-        output::note(&match has_tables {
+        let fits = size::format_bytes(automatic);
+        let has_tables = read_gauge(&clerk, "raft_cluster_version").await.is_some_and(|version| version >= 4);
+        output::print_note(&match has_tables {
             true => format!(
                 "raftmap: the default quota is {fits}: a map that outgrows a member's memory goes on in tables, and needs three times \
                  its size on that member's disk"
@@ -84,9 +84,15 @@ pub(crate) async fn run(Args { set, cluster }: Args, style: Style) -> Outcome {
 }
 
 /// Formats the map's size against its quota.
-pub(in crate::cli) fn usage(used: u64, quota: Option<u64>, set_by: Option<QuotaSource>) -> String {
-    let Some(quota) = quota else { return format!("the map uses {}, and has no quota", size::show(used)) };
+pub(in crate::cli) fn usage_text(used: u64, quota: Option<u64>, set_by: Option<QuotaSource>) -> String {
+    let Some(quota) = quota else {
+        return format!("the map uses {}, and has no quota", size::format_bytes(used));
+    };
     let percent = u128::from(used) * 100 / u128::from(quota.max(1));
     let source = set_by.map(|source| format!(", set by {source}")).unwrap_or_default();
-    format!("the map uses {} of a quota of {} ({percent} %){source}", size::show(used), size::show(quota))
+    format!(
+        "the map uses {} of a quota of {} ({percent} %){source}",
+        size::format_bytes(used),
+        size::format_bytes(quota)
+    )
 }

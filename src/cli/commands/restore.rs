@@ -11,10 +11,10 @@ use serde_json::{Value, json};
 
 use crate::cli::args::address::parse_address;
 use crate::cli::args::members::parse_server;
-use crate::cli::args::spool::{self, is_pipe};
+use crate::cli::args::spool::{self, is_standard_stream};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::progress::Steps;
+use crate::cli::terminal::progress::LatestStep;
 
 const HELP: &str = "\
 For a cluster that has permanently lost its quorum. If a quorum can still be started, start it instead: nothing is lost then, \
@@ -36,7 +36,7 @@ Examples:
   raftmap restore --from data/1 data/3 map.backup --dir data/new --id 1 --listen 10.0.0.1:7001 --accept-lost-writes
   raftmap serve --id 1 --dir data/new --listen 10.0.0.1:7001 --identity secrets/node-1";
 
-const LOST: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
+const LOST_WRITES_WARNING: &str = "revocations of keys and writes acknowledged later, or only by members that are not listed here, are lost";
 
 #[derive(Debug, clap::Args)]
 #[command(after_help = HELP)]
@@ -63,24 +63,24 @@ pub(crate) struct Args {
 
 /// Inspects the sources, and restores if `--accept-lost-writes` is given.
 pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
-    if args.from.iter().filter(|source| is_pipe(source)).count() > 1 {
+    if args.from.iter().filter(|source| is_standard_stream(source)).count() > 1 {
         return Err(Failure::usage("--from names `-` twice, and standard input holds one backup"));
     }
-    args.from = args.from.into_iter().map(spool::source).collect();
+    args.from = args.from.into_iter().map(spool::source_path).collect();
     // Reported first, because adding such a folder may also fix a refusal.
     let unlisted = restore::unlisted_damaged(&args.from);
     for folder in &unlisted {
         let folder = folder.display();
-        output::note(&format!(
+        output::print_note(&format!(
             "raftmap: {folder} holds a quarantined log and is not a source: add it to --from"
         ));
     }
-    let steps = Steps::default();
+    let steps = LatestStep::default();
     let reporter = steps.reporter();
     let found = steps
         .blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
         .await
-        .map_err(refused)?;
+        .map_err(to_failure)?;
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
     let options = match args.advertise {
         Some(address) => options.advertise(address),
@@ -88,22 +88,26 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     };
     if !args.accept_lost_writes {
         if style == Style::Human {
-            style.print(|| words(&found), || Value::Null)?;
+            style.print(|| dry_run_text(&found), || Value::Null)?;
         }
         let failure = match found.check(&options) {
-            Ok(()) => Failure::usage(format!("{LOST}: say --accept-lost-writes to restore the rest")),
-            Err(error) => refused(error),
+            Ok(()) => {
+                Failure::usage(format!("{LOST_WRITES_WARNING}: say --accept-lost-writes to restore the rest"))
+            }
+            Err(error) => to_failure(error),
         };
-        return Err(failure.with_details(details(&found, &unlisted)));
+        return Err(failure.with_details(json_fields(&found, &unlisted)));
     }
-    let (mut fields, losses) = (details(&found, &unlisted), losses(&found));
+    let (mut fields, losses) = (json_fields(&found, &unlisted), loss_warnings(&found));
     let owner = Owner::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
-    let restored =
-        steps.blocking(&doing, move || found.restore(&options, AcceptLostWrites)).await.map_err(refused)?;
+    let restored = steps
+        .blocking(&doing, move || found.restore(&options, AcceptLostWrites))
+        .await
+        .map_err(to_failure)?;
     owner.iter().for_each(|owner| hand_over(owner, &args.dir));
     let (id, era, index, pairs) = (args.id, restored.era, restored.index, restored.pairs);
-    let words = || {
+    let message = || {
         format!(
             "node {id} begins restore epoch {era} at entry {index} with {pairs} pairs; unless this is a trial, stop all old members; start it, then the others with \
              new data directories and --join in place of --peers; keep the old directories until you have checked the data\n\
@@ -116,15 +120,15 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
         [("id", id), ("era", era.into()), ("index", index)].map(|(name, value)| (name.into(), value.into())),
     );
     fields.insert("cluster_id".into(), restored.cluster_id.to_string().into());
-    losses.iter().for_each(|loss| output::note(&format!("raftmap: {loss}")));
-    style.print(words, || fields.into())?;
+    losses.iter().for_each(|loss| output::print_note(&format!("raftmap: {loss}")));
+    style.print(message, || fields.into())?;
     Ok(Exit::Done)
 }
 
 /// A service that runs as the owner could not open root's files. The restore is done even if this fails.
 fn hand_over(owner: &Owner, dir: &Path) {
     let dir = dir.display();
-    output::note(&match owner.hand_over() {
+    output::print_note(&match owner.hand_over() {
         Ok(()) => format!("raftmap: {dir} and its files now belong to {owner}, in whose directory they are"),
         Err(error) => format!(
             "raftmap: cannot give {dir} to {owner}: {error}; if the node runs as that user, chown -R it"
@@ -132,7 +136,7 @@ fn hand_over(owner: &Owner, dir: &Path) {
     });
 }
 
-fn words(found: &Found) -> String {
+fn dry_run_text(found: &Found) -> String {
     let id = format!("cluster id of the sources: {}", id_or_none(found.cluster_id()));
     let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
     let lines: Vec<String> =
@@ -145,12 +149,12 @@ fn id_or_none(id: Option<ClusterUuid>) -> String {
 }
 
 /// The warnings that a user who skipped the dry run must still see.
-fn losses(found: &Found) -> Vec<String> {
+fn loss_warnings(found: &Found) -> Vec<String> {
     let damaged = found.sources().iter().filter(|source| source.damage.is_some() || source.ignored);
     damaged.map(source).chain(warnings(found)).collect()
 }
 
-fn source(Source { path, index, term, damage, ignored, .. }: &Source) -> String {
+fn source_text(Source { path, index, term, damage, ignored, .. }: &Source) -> String {
     let damage = damage.as_ref().map_or(String::new(), |damage| format!("; damaged: {damage}"));
     let ignored = if *ignored { "; not used: nothing shows that it belongs to this cluster" } else { "" };
     format!("{}: up to entry {index} of term {term}{ignored}{damage}", path.display())
@@ -169,7 +173,7 @@ fn warnings(found: &Found) -> Vec<String> {
     found.missing().map(missing).into_iter().chain(found.ends_below().into_iter().map(below)).collect()
 }
 
-fn details(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value> {
+fn json_fields(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value> {
     let id = |id: Option<ClusterUuid>| Value::from(id.map(|id| id.to_string()));
     let text = |path: &PathBuf| path.display().to_string();
     let source = |Source { path, index, term, damage, cluster_id, ignored, .. }: &Source| {
@@ -190,7 +194,7 @@ fn details(found: &Found, unlisted: &[PathBuf]) -> serde_json::Map<String, Value
     fields.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-pub(super) fn refused(error: RestoreError) -> Failure {
+pub(super) fn to_failure(error: RestoreError) -> Failure {
     let exit = match &error {
         RestoreError::Node(error) if !error.is_storage() => Exit::Usage,
         RestoreError::Source(SourceError::Terminal { .. }) => Exit::Usage,

@@ -6,14 +6,14 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::Keys;
 
 use super::export;
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{self, List, ListStyle, Style};
 
 /// Pairs per scan request.
-const PAGE: u32 = 1_000;
+const PAGE_PAIRS: u32 = 1_000;
 
-const SCAN_HELP: &str = "\
+const HELP: &str = "\
 One line per pair: key, version and value, separated by tabs. In keys and values a backslash, control
 characters and bytes that are not UTF-8 are written as \\\\, \\t, \\n, \\r and \\xHH, which printf %b of bash
 decodes:
@@ -30,7 +30,7 @@ Examples:
 
 /// Print the keys that begin with a prefix, in the order of their bytes, with versions and values.
 #[derive(Debug, clap::Args)]
-#[command(after_help = SCAN_HELP)]
+#[command(after_help = HELP)]
 pub(crate) struct Args {
     /// The key prefix; empty for all keys
     prefix: OsString,
@@ -44,7 +44,7 @@ pub(crate) struct Args {
     #[arg(long, conflicts_with = "json")]
     json_lines: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Args {
@@ -59,18 +59,22 @@ impl Args {
         };
         let mut left = self.limit.unwrap_or(u64::MAX);
         let more = loop {
-            scan.limit = u32::try_from(left).unwrap_or(PAGE).min(PAGE);
+            scan.limit = u32::try_from(left).unwrap_or(PAGE_PAIRS).min(PAGE_PAIRS);
             let read = async {
                 let page = clerk.scan(scan.clone()).await?;
                 // `import` takes these lines.
-                let lines = if self.json_lines { Some(export::lines_of(&clerk, &page).await?) } else { None };
+                let lines = if self.json_lines {
+                    Some(export::page_as_json_lines(&clerk, &page).await?)
+                } else {
+                    None
+                };
                 Ok((page, lines))
             };
             let (page, lines) = match read.await {
                 Ok(read) => read,
                 Err(error) => {
-                    list.break_off();
-                    return Err(cut_short(error, scan.after.as_deref()));
+                    list.abandon();
+                    return Err(scan_failure(error, scan.after.as_deref()));
                 }
             };
             left = left.saturating_sub(page.pairs.len() as u64);
@@ -79,7 +83,7 @@ impl Args {
                 None => page
                     .pairs
                     .iter()
-                    .try_for_each(|pair| list.push(|| pair_words(pair), || pair_json(pair)))?,
+                    .try_for_each(|pair| list.push(|| pair_text(pair), || pair_json(pair)))?,
             }
             list.flush()?;
             scan.after = page.pairs.last().map(|pair| pair.key.clone()).or(scan.after);
@@ -89,14 +93,14 @@ impl Args {
         };
         list.end(&[("more", more.into())])?;
         if more && style != ListStyle::Json {
-            output::note("raftmap: there are more: raise --limit, or go on with --after");
+            output::print_note("raftmap: there are more: raise --limit, or go on with --after");
         }
         Ok(Exit::Done)
     }
 }
 
 /// The failure of a scan that stopped part way, with the last key that was read.
-pub(in crate::cli) fn cut_short(error: raftmap::Error, after: Option<&[u8]>) -> Failure {
+pub(in crate::cli) fn scan_failure(error: raftmap::Error, after: Option<&[u8]>) -> Failure {
     let failure = Failure::from(error);
     match after {
         Some(key) => failure.and(&format!("the last key that was read is `{}`", output::escape(key))),
@@ -104,12 +108,12 @@ pub(in crate::cli) fn cut_short(error: raftmap::Error, after: Option<&[u8]>) -> 
     }
 }
 
-fn pair_words(pair: &raftmap::Pair) -> String {
+fn pair_text(pair: &raftmap::Pair) -> String {
     format!("{}\t{}\t{}", output::escape(&pair.key), pair.version, output::escape(&pair.value))
 }
 
 fn pair_json(pair: &raftmap::Pair) -> serde_json::Value {
-    let mut object = output::keyed(&pair.key);
+    let mut object = output::object_with_key(&pair.key);
     output::insert_bytes(&mut object, "value", &pair.value);
     object.insert("version".into(), pair.version.into());
     object.into()

@@ -6,8 +6,8 @@ use raftmap::lines::parts::{self, Line, Part};
 use raftmap::{AbortReason, Condition, Error, Keys, Transacted, Transaction};
 use serde_json::json;
 
-use super::calls::{call, done};
-use crate::cli::args::cluster::Cluster;
+use super::calls::{call_once, exit_despite_print_error};
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::args::files;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::Style;
@@ -42,23 +42,24 @@ pub(crate) struct Args {
     /// The file; `-` is standard input
     file: PathBuf,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Args {
     pub(crate) async fn run(self, style: Style) -> Outcome {
         let refused = |what: String| Failure::usage(format!("{}: {what}", self.file.display()));
-        let input = files::open(&self.file).map_err(|error| refused(format!("cannot be opened: {error}")))?;
+        let input =
+            files::open_text(&self.file).map_err(|error| refused(format!("cannot be opened: {error}")))?;
         let lines = parts::read(input, PARTS_MAX).map_err(|error| refused(error.to_string()))?;
         if lines.is_empty() {
             return Err(refused("has no condition and no step".into()));
         }
         let (conditions, steps): (Vec<Line>, Vec<Line>) = lines.into_iter().partition(is_condition);
-        let numbers: Vec<usize> = conditions.iter().map(|line| line.line).collect();
-        let tells = steps.iter().any(|line| matches!(line.part, Part::Add(_) | Part::Clear));
-        let places: Vec<usize> = steps.iter().map(|line| line.line).collect();
-        let transaction = conditions.into_iter().chain(steps).fold(Transaction::new(), with);
-        let outcome = call(&self.cluster, |clerk| async move {
+        let condition_lines: Vec<usize> = conditions.iter().map(|line| line.line).collect();
+        let returns_number = steps.iter().any(|line| matches!(line.part, Part::Add(_) | Part::Clear));
+        let step_lines: Vec<usize> = steps.iter().map(|line| line.line).collect();
+        let transaction = conditions.into_iter().chain(steps).fold(Transaction::new(), add_line);
+        let outcome = call_once(&self.cluster, |clerk| async move {
             match clerk.commit(transaction).await {
                 Err(Error::Undone(aborted)) => Ok(Err(aborted)),
                 other => other.map(Ok),
@@ -66,26 +67,26 @@ impl Args {
         });
         match outcome.await? {
             Ok(Transacted::Done { version, number }) => {
-                let words = || {
-                    if tells {
+                let message = || {
+                    if returns_number {
                         format!("version {version}, number {number}")
                     } else {
                         format!("version {version}")
                     }
                 };
                 let json = || json!({ "done": true, "version": version, "number": number });
-                done(style.print(words, json), Exit::Done)
+                exit_despite_print_error(style.print(message, json), Exit::Done)
             }
             Ok(Transacted::Unmet { condition, current }) => {
-                let line = numbers.get(condition).copied().unwrap_or_default();
-                let words = || format!("not done: line {line} is not met, the version is {current}");
-                done(
-                    style.print(words, || json!({ "done": false, "line": line, "current": current })),
+                let line = condition_lines.get(condition).copied().unwrap_or_default();
+                let message = || format!("not done: line {line} is not met, the version is {current}");
+                exit_despite_print_error(
+                    style.print(message, || json!({ "done": false, "line": line, "current": current })),
                     Exit::No,
                 )
             }
             Err(aborted) => {
-                let line = places.get(aborted.step).copied().unwrap_or_default();
+                let line = step_lines.get(aborted.step).copied().unwrap_or_default();
                 let failure = Failure::not_done(format!(
                     "nothing was changed, line {line} cannot be done: {}",
                     aborted.why
@@ -104,7 +105,7 @@ fn is_condition(line: &Line) -> bool {
     matches!(line.part, Part::At(_) | Part::Present | Part::Holds(_))
 }
 
-fn with(transaction: Transaction, Line { key, part, ttl, .. }: Line) -> Transaction {
+fn add_line(transaction: Transaction, Line { key, part, ttl, .. }: Line) -> Transaction {
     match (part, ttl) {
         (Part::At(version), _) => transaction.when(Condition::at(key, version)),
         (Part::Present, _) => transaction.when(Condition::present(key)),

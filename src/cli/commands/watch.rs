@@ -6,7 +6,7 @@ use std::os::unix::ffi::OsStringExt;
 use raftmap::{Change, Event, Keys};
 use serde_json::{Value, json};
 
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::exit::{Exit, Outcome};
 use crate::cli::terminal::output::{self, List, ListStyle, Style};
 
@@ -33,7 +33,7 @@ pub(crate) struct Args {
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     limit: Option<u64>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 impl Args {
@@ -47,7 +47,7 @@ impl Args {
             match watch.next().await? {
                 Event::Changes { index, changes } => {
                     changes.iter().try_for_each(|change| {
-                        list.push(|| words(index, change), || object(index, change))
+                        list.push(|| change_text(index, change), || change_json(index, change))
                     })?;
                 }
                 Event::Gap { after, until } => {
@@ -63,7 +63,7 @@ impl Args {
     }
 }
 
-fn event(change: &Change) -> &'static str {
+fn event_name(change: &Change) -> &'static str {
     match change.now {
         Some(_) => "put",
         None if change.expired => "expire",
@@ -71,15 +71,15 @@ fn event(change: &Change) -> &'static str {
     }
 }
 
-fn words(index: u64, change: &Change) -> String {
+fn change_text(index: u64, change: &Change) -> String {
     let value =
         change.now.as_ref().map(|now| format!("\t{}", output::escape(&now.value))).unwrap_or_default();
-    format!("{index}\t{}\t{}{value}", event(change), output::escape(&change.key))
+    format!("{index}\t{}\t{}{value}", event_name(change), output::escape(&change.key))
 }
 
-fn object(index: u64, change: &Change) -> Value {
-    let mut object = output::keyed(&change.key);
-    object.extend([("index".into(), index.into()), ("event".into(), event(change).into())]);
+fn change_json(index: u64, change: &Change) -> Value {
+    let mut object = output::object_with_key(&change.key);
+    object.extend([("index".into(), index.into()), ("event".into(), event_name(change).into())]);
     change.now.iter().for_each(|now| output::insert_bytes(&mut object, "value", &now.value));
     object.into()
 }

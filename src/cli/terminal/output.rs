@@ -17,7 +17,7 @@ use serde_json::{Map, Value};
 use super::stderr;
 
 /// Part of the line that `serve` prints once its log is open.
-pub(crate) const LISTENS: &str = "listens on";
+pub(crate) const LISTENS_ON: &str = "listens on";
 
 /// Delay before retrying a write that would block.
 const RETRY_DELAY: Duration = Duration::from_millis(5);
@@ -38,14 +38,14 @@ impl Style {
         json: impl FnOnce() -> Value,
     ) -> io::Result<()> {
         match self {
-            Self::Human => line(&human()),
-            Self::Json => line(&json().to_string()),
+            Self::Human => print_line(&human()),
+            Self::Json => print_line(&json().to_string()),
         }
     }
 }
 
 /// Prints a line; an empty text prints nothing.
-pub(crate) fn line(text: &str) -> io::Result<()> {
+pub(crate) fn print_line(text: &str) -> io::Result<()> {
     if text.is_empty() {
         return Ok(());
     }
@@ -53,7 +53,7 @@ pub(crate) fn line(text: &str) -> io::Result<()> {
 }
 
 /// Prints bytes as they are, except on a terminal.
-pub(crate) fn bytes(bytes: &[u8]) -> io::Result<()> {
+pub(crate) fn print_bytes(bytes: &[u8]) -> io::Result<()> {
     print(&[bytes])
 }
 
@@ -68,12 +68,12 @@ fn print(parts: &[&[u8]]) -> io::Result<()> {
 pub(crate) fn stdout() -> Stdout {
     stderr::flush();
     let out = io::stdout().lock();
-    Stdout { is_terminal: out.is_terminal(), out: Patient(out) }
+    Stdout { is_terminal: out.is_terminal(), out: RetryingWriter(out) }
 }
 
 /// The only way to stdout. Each write holds whole characters.
 pub(crate) struct Stdout {
-    out: Patient<io::StdoutLock<'static>>,
+    out: RetryingWriter<io::StdoutLock<'static>>,
     is_terminal: bool,
 }
 
@@ -156,24 +156,24 @@ impl List {
     }
 
     /// Abandons an incomplete list, ending the current line so that the error object starts on a new one.
-    pub(crate) fn break_off(mut self) {
+    pub(crate) fn abandon(mut self) {
         if self.style == ListStyle::Json && self.before == "," {
             // The caller reports the original failure anyway.
-            let _told = writeln!(self.out);
+            let _ignored = writeln!(self.out);
         }
     }
 }
 
 /// Prints a line to stderr without blocking.
-pub(crate) fn note(text: &str) {
-    stderr::message(text, false);
+pub(crate) fn print_note(text: &str) {
+    stderr::queue_message(text, false);
 }
 
 /// A writer that retries on `WouldBlock`: another process may have made a shared pipe or terminal non-blocking.
-pub(crate) struct Patient<W>(pub(crate) W);
+pub(crate) struct RetryingWriter<W>(pub(crate) W);
 
-impl<W> Patient<W> {
-    fn wait<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
+impl<W> RetryingWriter<W> {
+    fn retry<T>(&mut self, mut act: impl FnMut(&mut W) -> io::Result<T>) -> io::Result<T> {
         loop {
             match act(&mut self.0) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => std::thread::sleep(RETRY_DELAY),
@@ -183,18 +183,18 @@ impl<W> Patient<W> {
     }
 }
 
-impl<W: Write> Write for Patient<W> {
+impl<W: Write> Write for RetryingWriter<W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.wait(|out| out.write(bytes))
+        self.retry(|out| out.write(bytes))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        self.wait(W::flush)
+        self.retry(W::flush)
     }
 }
 
 /// A JSON object with a `key` field.
-pub(crate) fn keyed(key: &[u8]) -> Map<String, Value> {
+pub(crate) fn object_with_key(key: &[u8]) -> Map<String, Value> {
     let mut object = Map::new();
     insert_bytes(&mut object, "key", key);
     object
@@ -211,20 +211,20 @@ pub(crate) fn escape(bytes: &[u8]) -> String {
                 '\n' => text.push_str("\\n"),
                 '\r' => text.push_str("\\r"),
                 printable if !printable.is_control() => text.push(printable),
-                control => escape_each(control.encode_utf8(&mut [0; 4]).as_bytes(), &mut text),
+                control => push_hex_escapes(control.encode_utf8(&mut [0; 4]).as_bytes(), &mut text),
             }
         }
-        escape_each(chunk.invalid(), &mut text);
+        push_hex_escapes(chunk.invalid(), &mut text);
     }
     text
 }
 
-fn escape_each(bytes: &[u8], text: &mut String) {
+fn push_hex_escapes(bytes: &[u8], text: &mut String) {
     text.extend(bytes.iter().map(|byte| format!("\\x{byte:02x}")));
 }
 
 /// Formats a table. The first `left` columns are left-aligned, the others right-aligned.
-pub(crate) fn table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
+pub(crate) fn format_table(heading: &[&str], rows: &[Vec<String>], left: usize) -> String {
     let cells =
         |row: &Vec<String>| Vec::from_iter(row.iter().map(|cell| printable::inline(cell).into_owned()));
     let rows = &Vec::from_iter(rows.iter().map(cells));
@@ -238,11 +238,11 @@ pub(crate) fn table(heading: &[&str], rows: &[Vec<String>], left: usize) -> Stri
         .collect();
     let heading: Vec<String> = heading.iter().map(|title| (*title).to_owned()).collect();
     let lines: Vec<String> =
-        [&heading].into_iter().chain(rows).map(|row| align(row, &widths, left)).collect();
+        [&heading].into_iter().chain(rows).map(|row| align_row(row, &widths, left)).collect();
     lines.join("\n")
 }
 
-fn align(row: &[String], widths: &[usize], left: usize) -> String {
+fn align_row(row: &[String], widths: &[usize], left: usize) -> String {
     let cells = row.iter().zip(widths).enumerate().map(|(column, (cell, width))| {
         let width = *width;
         if column < left { format!("{cell:<width$}") } else { format!("{cell:>width$}") }
@@ -256,7 +256,7 @@ mod tests {
 
     #[test]
     fn bytes_that_are_no_text_are_given_as_base64() {
-        let mut object = keyed(b"color");
+        let mut object = object_with_key(b"color");
         insert_bytes(&mut object, "value", &[0xff, 0x00, b'a']);
         assert_eq!(Value::from(object).to_string(), r#"{"key":"color","value_base64":"/wBh"}"#);
     }
@@ -274,7 +274,7 @@ mod tests {
         let rows =
             vec![vec!["1".into(), "leader".into(), "1200".into()], vec!["2".into(), "-".into(), "7".into()]];
         let expected = "id  role    last\n1   leader  1200\n2   -          7";
-        assert_eq!(table(&["id", "role", "last"], &rows, 2), expected);
-        assert_eq!(table(&["a", "b"], &[vec!["\n".into(), "c".into()]], 2), "a       b\n\\u000a  c");
+        assert_eq!(format_table(&["id", "role", "last"], &rows, 2), expected);
+        assert_eq!(format_table(&["a", "b"], &[vec!["\n".into(), "c".into()]], 2), "a       b\n\\u000a  c");
     }
 }

@@ -12,9 +12,9 @@ use super::{output, stderr};
 use crate::cli::args::size;
 
 /// Delay before the first report, and the update interval on a terminal.
-const INTERVAL: Duration = Duration::from_secs(1);
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval between reports when stderr is not a terminal.
-const LINES_APART: Duration = Duration::from_secs(10);
+const LINE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Maximum width of the status line.
 const WIDTH_MAX: u16 = 79;
@@ -42,7 +42,7 @@ impl StatusLine {
             let columns = tcgetwinsize(io::stderr()).map_or(0, |size| size.ws_col);
             let width = if columns == 0 { WIDTH_MAX } else { (columns - 1).clamp(1, WIDTH_MAX) };
             let text: String = printable::inline(text).chars().take(width.into()).collect();
-            stderr::say(format!("\r\x1b[K{text}").as_bytes());
+            stderr::queue_lines(format!("\r\x1b[K{text}").as_bytes());
         }
     }
 
@@ -66,22 +66,22 @@ pub(in crate::cli) struct Progress {
 
 impl Progress {
     pub(in crate::cli) fn new(status_line: StatusLine) -> Self {
-        Self { status_line, begun: Instant::now(), due: INTERVAL }
+        Self { status_line, begun: Instant::now(), due: UPDATE_INTERVAL }
     }
 
     /// Prints the current activity, if a report is due.
-    pub(in crate::cli) fn tell(&mut self, doing: impl FnOnce() -> String) {
+    pub(in crate::cli) fn report_if_due(&mut self, activity: impl FnOnce() -> String) {
         let lasted = self.begun.elapsed();
         if lasted < self.due {
             return;
         }
-        let words = format!("raftmap: {} ({} s)", doing(), lasted.as_secs());
+        let message = format!("raftmap: {} ({} s)", activity(), lasted.as_secs());
         if self.status_line.is_enabled {
-            self.status_line.show(&words);
-            self.due = lasted + INTERVAL;
+            self.status_line.show(&message);
+            self.due = lasted + UPDATE_INTERVAL;
         } else {
-            output::note(&words);
-            self.due = lasted + LINES_APART;
+            output::print_note(&message);
+            self.due = lasted + LINE_INTERVAL;
         }
     }
 }
@@ -92,28 +92,31 @@ impl Drop for Progress {
     }
 }
 
-/// Awaits `work`. After the first second, reports the activity that `doing` returns.
-pub(in crate::cli) async fn during<T>(work: impl Future<Output = T>, doing: impl AsyncFn() -> String) -> T {
+/// Awaits `work`. After the first second, reports the activity that `activity` returns.
+pub(in crate::cli) async fn show_during<T>(
+    work: impl Future<Output = T>,
+    activity: impl AsyncFn() -> String,
+) -> T {
     tokio::select! {
         done = work => done,
-        never = tell(doing) => match never {},
+        never = report_forever(activity) => match never {},
     }
 }
 
-/// Like [`during`], for blocking work.
+/// Like [`show_during`], for blocking work.
 pub(in crate::cli) async fn blocking<T: Send + 'static>(
-    doing: impl Fn() -> String,
+    activity: impl Fn() -> String,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
-    let done = during(tokio::task::spawn_blocking(work), async || doing()).await;
+    let done = show_during(tokio::task::spawn_blocking(work), async || activity()).await;
     done.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()))
 }
 
 /// The latest progress that the library has reported of a backup, a check or a restore.
 #[derive(Clone, Default)]
-pub(in crate::cli) struct Steps(Arc<Mutex<Option<backup::Progress>>>);
+pub(in crate::cli) struct LatestStep(Arc<Mutex<Option<backup::Progress>>>);
 
-impl Steps {
+impl LatestStep {
     /// The function for the library to call.
     pub(in crate::cli) fn reporter(&self) -> impl Fn(backup::Progress) + Send + Sync + use<> {
         let latest = self.0.clone();
@@ -121,33 +124,35 @@ impl Steps {
     }
 
     /// The current step, or `at_first` before there is one.
-    pub(in crate::cli) fn words(&self, at_first: &str) -> String {
+    pub(in crate::cli) fn to_text(&self, initial_text: &str) -> String {
         let latest = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.map_or(at_first.into(), |it| amount(&it.step.to_string(), it.done_bytes, it.total_bytes))
+        latest.map_or(initial_text.into(), |it| {
+            with_byte_count(&it.step.to_string(), it.done_bytes, it.total_bytes)
+        })
     }
 
     /// Like [`blocking`], for work that reports its steps here.
     pub(in crate::cli) async fn blocking<T: Send + 'static>(
         &self,
-        at_first: &str,
+        initial_text: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        blocking(|| self.words(at_first), work).await
+        blocking(|| self.to_text(initial_text), work).await
     }
 }
 
 /// An activity with its bytes.
-pub(in crate::cli) fn amount(doing: &str, done: u64, total: Option<u64>) -> String {
-    let of = total.map(|total| format!(" of {}", size::show(total))).unwrap_or_default();
-    format!("{doing}: {}{of}", size::show(done))
+pub(in crate::cli) fn with_byte_count(activity: &str, done: u64, total: Option<u64>) -> String {
+    let of = total.map(|total| format!(" of {}", size::format_bytes(total))).unwrap_or_default();
+    format!("{activity}: {}{of}", size::format_bytes(done))
 }
 
-async fn tell(doing: impl AsyncFn() -> String) -> Infallible {
+async fn report_if_due(activity: impl AsyncFn() -> String) -> Infallible {
     let mut progress = Progress::new(StatusLine::new());
     loop {
-        tokio::time::sleep(INTERVAL).await;
-        let words = doing().await;
-        progress.tell(|| words);
+        tokio::time::sleep(UPDATE_INTERVAL).await;
+        let message = activity().await;
+        progress.report_if_due(|| message);
     }
 }

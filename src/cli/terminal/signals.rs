@@ -19,22 +19,22 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
 
 /// By shell convention, a process killed by a signal exits with this plus the signal's number.
-const SIGNALLED: i32 = 128;
+const SIGNAL_EXIT_BASE: i32 = 128;
 
 /// Makes a write beyond the file size limit return an error. Once Tokio has registered a signal, it no longer kills the process.
-pub(crate) fn fail_large_writes() -> io::Result<()> {
+pub(crate) fn ignore_sigxfsz() -> io::Result<()> {
     signal(SignalKind::from_raw(Signal::XFSZ.as_raw())).map(drop)
 }
 
 /// Ignores the signals that other services take as a request to reload.
-pub(crate) fn ignore_reloads() -> io::Result<()> {
+pub(crate) fn ignore_reload_signals() -> io::Result<()> {
     signal(SignalKind::user_defined1()).map(drop)?;
     signal(SignalKind::user_defined2()).map(drop)?;
     if has_terminal() { Ok(()) } else { signal(SignalKind::hangup()).map(drop) }
 }
 
 /// Resolves on SIGTERM, SIGINT, or when the terminal closes. After this call, those signals no longer kill the process.
-pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = &'static str>> {
+pub(crate) fn stop_signal_future() -> io::Result<impl Future<Output = &'static str>> {
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let closes = has_terminal() && !ignores_hangup();
@@ -55,23 +55,25 @@ pub(crate) fn asked_to_stop() -> io::Result<impl Future<Output = &'static str>> 
 }
 
 /// The signals that ask a command to end.
-pub(crate) const STOPS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
+pub(crate) const STOP_SIGNALS: [Signal; 3] = [Signal::TERM, Signal::INT, Signal::QUIT];
 
 /// The signals of job control that suspend a process.
-pub(crate) const SUSPENDS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
+pub(crate) const SUSPEND_SIGNALS: [Signal; 3] = [Signal::TSTP, Signal::TTIN, Signal::TTOU];
 
 /// Catches the signals that a wrapper forwards to its child command, so that they do not kill the wrapper.
-pub(crate) struct Relay(Vec<(Signal, tokio::signal::unix::Signal)>);
+pub(crate) struct SignalRelay(Vec<(Signal, tokio::signal::unix::Signal)>);
 
-impl Relay {
+impl SignalRelay {
     pub(crate) fn new() -> io::Result<Self> {
-        Self::of(STOPS.into_iter().chain([Signal::HUP, Signal::USR1, Signal::USR2, Signal::ALARM]))
+        Self::of(STOP_SIGNALS.into_iter().chain([Signal::HUP, Signal::USR1, Signal::USR2, Signal::ALARM]))
     }
 
     /// A signal that this process ignores stays ignored, so that the command inherits that.
     pub(crate) fn of(all: impl Iterator<Item = Signal>) -> io::Result<Self> {
-        let ignored =
-            fs::read_to_string("/proc/self/status").ok().and_then(|status| ignored(&status)).unwrap_or(0);
+        let ignored = fs::read_to_string("/proc/self/status")
+            .ok()
+            .and_then(|status| ignored_signal_mask(&status))
+            .unwrap_or(0);
         let caught = all.filter(|one| ignored & 1 << (one.as_raw() - 1) == 0);
         caught
             .map(|one| Ok((one, signal(SignalKind::from_raw(one.as_raw()))?)))
@@ -94,7 +96,7 @@ impl Relay {
     pub(crate) async fn next_stop(&mut self) -> Signal {
         loop {
             let one = self.next().await;
-            if STOPS.contains(&one) || one == Signal::HUP {
+            if STOP_SIGNALS.contains(&one) || one == Signal::HUP {
                 return one;
             }
         }
@@ -102,7 +104,7 @@ impl Relay {
 }
 
 /// Whether the signal probably came from the keyboard. The terminal sends those to the whole foreground process group.
-pub(crate) fn is_typed(signal: Signal) -> bool {
+pub(crate) fn came_from_keyboard(signal: Signal) -> bool {
     let foreground = || tcgetpgrp(File::open("/dev/tty").ok()?).ok();
     [Signal::INT, Signal::QUIT].contains(&signal) && foreground() == Some(getpgrp())
 }
@@ -118,11 +120,11 @@ pub(crate) fn name(signal: Signal) -> &'static str {
 }
 
 /// Makes a stop signal exit the process immediately again. Call it when only printing remains, which may block on the reader.
-pub(crate) fn end_at_once() {
-    if let Ok(asked) = asked_to_stop() {
+pub(crate) fn exit_on_stop_signal() {
+    if let Ok(stop_signal) = stop_signal_future() {
         tokio::spawn(async {
-            asked.await;
-            std::process::exit(SIGNALLED + Signal::TERM.as_raw());
+            stop_signal.await;
+            std::process::exit(SIGNAL_EXIT_BASE + Signal::TERM.as_raw());
         });
     }
 }
@@ -134,11 +136,11 @@ fn has_terminal() -> bool {
 /// Whether SIGHUP is ignored, as under `nohup`. Returns true if `/proc` does not say, which leaves SIGHUP handling unchanged.
 fn ignores_hangup() -> bool {
     let Ok(status) = fs::read_to_string("/proc/self/status") else { return true };
-    ignored(&status).is_none_or(|signals| signals & 1 << (Signal::HUP.as_raw() - 1) != 0)
+    ignored_signal_mask(&status).is_none_or(|signals| signals & 1 << (Signal::HUP.as_raw() - 1) != 0)
 }
 
 /// The bit mask of ignored signals, parsed from `/proc/PID/status`.
-fn ignored(status: &str) -> Option<u64> {
+fn ignored_signal_mask(status: &str) -> Option<u64> {
     let signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:"))?;
     u64::from_str_radix(signals.trim(), 16).ok()
 }
@@ -153,7 +155,7 @@ pub(crate) fn send(process: u32, signal: Signal) -> io::Result<bool> {
 }
 
 /// Resolves at EOF on stdin: the parent that held the other end of the pipe has exited or was killed.
-pub(crate) async fn stdin_ended() {
+pub(crate) async fn wait_for_stdin_eof() {
     let (ended, wait) = oneshot::channel::<()>();
     // A detached thread: on shutdown the runtime would wait for a blocking read that may never return.
     std::thread::spawn(move || {
@@ -171,7 +173,10 @@ mod tests {
 
     #[test]
     fn the_system_tells_what_is_ignored() {
-        assert_eq!(ignored("Name:\tx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"), Some(0x1001));
-        assert_eq!(ignored("Name:\tx\n"), None);
+        assert_eq!(
+            ignored_signal_mask("Name:\tx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"),
+            Some(0x1001)
+        );
+        assert_eq!(ignored_signal_mask("Name:\tx\n"), None);
     }
 }

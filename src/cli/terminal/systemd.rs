@@ -9,16 +9,16 @@ use std::time::Duration;
 use raftmap::Monitor;
 
 /// The variable that names the manager's socket.
-pub(crate) const SOCKET: &str = "NOTIFY_SOCKET";
+pub(crate) const SOCKET_VARIABLE: &str = "NOTIFY_SOCKET";
 /// Between two readiness checks.
-const PAUSE: Duration = Duration::from_secs(3);
+const READINESS_INTERVAL: Duration = Duration::from_secs(3);
 /// How long a notification waits for room in the manager's queue.
 const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that the node has started, then its readiness whenever that changes. The start does not wait for a quorum: the other
 /// members may be started only after this one.
 pub(crate) async fn report(monitor: Monitor) -> Infallible {
-    if std::env::var_os(SOCKET).is_none() {
+    if std::env::var_os(SOCKET_VARIABLE).is_none() {
         return std::future::pending().await;
     }
     notify("READY=1");
@@ -29,16 +29,16 @@ pub(crate) async fn report(monitor: Monitor) -> Infallible {
 }
 
 async fn report_readiness(monitor: &Monitor) -> Infallible {
-    let mut told = String::new();
+    let mut reported = String::new();
     loop {
         let status =
             monitor.readiness().await.map_or_else(|error| error.to_string(), |verdict| verdict.to_string());
-        if status != told {
+        if status != reported {
             // A line break would begin another assignment, and `systemctl status` prints the text.
             notify(&format!("STATUS={}", raftmap::printable::inline(&status)));
-            told = status;
+            reported = status;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(READINESS_INTERVAL).await;
     }
 }
 
@@ -57,14 +57,14 @@ async fn feed_watchdog(monitor: &Monitor) -> Infallible {
     }
 }
 
-pub(crate) fn stopping() {
+pub(crate) fn notify_stopping() {
     notify("STOPPING=1");
 }
 
 fn notify(assignment: &str) {
-    let Some(socket) = std::env::var_os(SOCKET) else { return };
+    let Some(socket) = std::env::var_os(SOCKET_VARIABLE) else { return };
     if let Err(error) = send(&socket, assignment) {
-        tracing::warn!(%error, "cannot notify the service manager at {SOCKET}");
+        tracing::warn!(%error, "cannot notify the service manager at {SOCKET_VARIABLE}");
     }
 }
 

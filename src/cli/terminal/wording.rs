@@ -37,7 +37,7 @@ const PHRASES: &[(&str, &str)] = &[
 ];
 
 /// A message in the command's words. JSON stays valid. Never for keys or values.
-pub(crate) fn in_flags(message: &str) -> Cow<'_, str> {
+pub(crate) fn translate_to_flags(message: &str) -> Cow<'_, str> {
     if !message.contains('`') {
         return message.into();
     }
@@ -55,9 +55,9 @@ mod tests {
 
     #[test]
     fn options_become_flags() {
-        assert!(in_flags(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
+        assert!(translate_to_flags(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
         for (library, command) in PHRASES {
-            assert_eq!(in_flags(library), *command);
+            assert_eq!(translate_to_flags(library), *command);
             assert!(!command.contains(['"', '\\']), "{command}");
         }
     }

@@ -11,9 +11,9 @@ use raftmap::{Clerk, Command, Error, Keys, Reads, Written};
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use super::clients::Shared;
+use super::clients::SharedState;
 use super::cluster::outcomes;
-use super::large::TableUse;
+use super::large::TableStats;
 use super::settings::{BULK_KEYS, BULK_VALUE_MAX, SETTLE_TIMEOUT};
 use super::stats::Problem;
 use crate::cli::random::Random;
@@ -25,46 +25,46 @@ const SCAN_KEYS: u64 = 20;
 /// leader keeps of the log, also on a slow machine.
 const BURST: (u64, Duration) = (64, Duration::from_secs(1));
 const DEADLINE: Duration = Duration::from_secs(3);
-/// Between two operations of a writer: usually, and after a failure or during a slip.
+/// Between two operations of a writer: usually, and after a failure or during an operator mistake.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// What a key holds: the value that follows from this stamp, or nothing.
 type Stamp = Option<u64>;
 
 /// All writers, between two cycles.
-pub(super) struct Bulk(Vec<Writer>);
+pub(super) struct BulkWriters(Vec<Writer>);
 
 /// The writers during a cycle.
-pub(super) struct Working(JoinSet<Result<Writer, Problem>>);
+pub(super) struct RunningBulkWriters(JoinSet<Result<Writer, Problem>>);
 
 struct Writer {
     clerk: Clerk,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     random: Random,
-    model: Model,
+    model: ExpectedValues,
     burst_at: Instant,
     reads: u64,
     writes: u64,
 }
 
 /// What one writer's keys may hold.
-struct Model {
+struct ExpectedValues {
     numbers: Range<u64>,
     /// Each key's latest acknowledged write.
     stamps: Vec<Stamp>,
     /// The writes whose outcome stayed unknown, by key. They may take effect at any time.
-    doubtful: Vec<(u64, Stamp)>,
+    unknown_writes: Vec<(u64, Stamp)>,
 }
 
-impl Bulk {
+impl BulkWriters {
     /// Stores all pairs.
     ///
     /// # Errors
     /// The cluster has not taken them in time.
-    pub(super) async fn load(clerk: &Clerk, seed: u64, shared: &Arc<Shared>) -> Result<Self, Problem> {
-        let (patient, begun) = (clerk.with_deadline(SETTLE_TIMEOUT), Instant::now());
+    pub(super) async fn load(clerk: &Clerk, seed: u64, shared: &Arc<SharedState>) -> Result<Self, Problem> {
+        let (slow_clerk, begun) = (clerk.with_deadline(SETTLE_TIMEOUT), Instant::now());
         // The quota is that of the nodes' memory until the leader has heard of their disks.
-        while let Err(error) = patient.load((0..BULK_KEYS).map(|it| (key(it), value(it, 0)))).await {
+        while let Err(error) = slow_clerk.load((0..BULK_KEYS).map(|it| (key(it), value(it, 0)))).await {
             if begun.elapsed() > SETTLE_TIMEOUT {
                 return Err(format!("cannot make the map outgrow the nodes' memory: {error}"));
             }
@@ -74,7 +74,7 @@ impl Bulk {
             clerk: clerk.with_deadline(DEADLINE),
             shared: shared.clone(),
             random: Random::branch(seed, u64::MAX - 4 - number),
-            model: Model::new(number * BULK_KEYS / WRITERS..(number + 1) * BULK_KEYS / WRITERS),
+            model: ExpectedValues::new(number * BULK_KEYS / WRITERS..(number + 1) * BULK_KEYS / WRITERS),
             burst_at: Instant::now(),
             reads: 0,
             writes: 0,
@@ -83,49 +83,49 @@ impl Bulk {
     }
 
     /// Overwrites, deletes and reads until the clients are told to stop.
-    pub(super) fn work(self) -> Working {
-        Working(self.0.into_iter().map(Writer::work).collect())
+    pub(super) fn work(self) -> RunningBulkWriters {
+        RunningBulkWriters(self.0.into_iter().map(Writer::work).collect())
     }
 
     /// Reads all keys of a healed cluster, and counts the cycle's operations.
     ///
     /// # Errors
     /// A key is wrong, or cannot be read.
-    pub(super) async fn audit(&mut self, used: &mut TableUse) -> Result<(), Problem> {
+    pub(super) async fn audit(&mut self, usage: &mut TableStats) -> Result<(), Problem> {
         for writer in &mut self.0 {
             let (clerk, all) = (writer.clerk.with_deadline(SETTLE_TIMEOUT), writer.model.numbers.clone());
             let read = writer.scan(&clerk, all).await?;
             read.map_err(|error| format!("cannot read the bulk keys after healing: {error}"))?;
-            used.bulk_reads += std::mem::take(&mut writer.reads);
-            used.bulk_writes += std::mem::take(&mut writer.writes);
+            usage.bulk_reads += std::mem::take(&mut writer.reads);
+            usage.bulk_writes += std::mem::take(&mut writer.writes);
         }
         Ok(())
     }
 }
 
-impl Working {
+impl RunningBulkWriters {
     /// # Errors
     /// A read was wrong, or a write's outcome stayed unknown.
-    pub(super) async fn end(mut self) -> Result<Bulk, Problem> {
+    pub(super) async fn end(mut self) -> Result<BulkWriters, Problem> {
         let mut writers = Vec::new();
         while let Some(ended) = self.0.join_next().await {
             writers.push(ended.map_err(|error| format!("a client ended early: {error}"))??);
         }
-        Ok(Bulk(writers))
+        Ok(BulkWriters(writers))
     }
 }
 
 impl Writer {
     async fn work(mut self) -> Result<Self, Problem> {
-        while !self.shared.stopped() {
-            let is_served = self.operate().await?.is_ok();
+        while !self.shared.is_stopped() {
+            let is_served = self.run_one_operation().await?.is_ok();
             sleep(if is_served && !self.shared.is_slow() { PAUSE.0 } else { PAUSE.1 }).await;
         }
         Ok(self)
     }
 
     /// The outer error ends the run, and the inner one is the cluster's right under faults.
-    async fn operate(&mut self) -> Result<raftmap::Result<()>, Problem> {
+    async fn run_one_operation(&mut self) -> Result<raftmap::Result<()>, Problem> {
         let Range { start, end } = self.model.numbers;
         let number = start + self.random.below(end - start);
         // Any member may answer the second kind, from its own tables.
@@ -157,12 +157,12 @@ impl Writer {
             match written {
                 Ok(_) => {
                     self.writes += 1;
-                    self.model.set(number, stamp);
+                    self.model.record_write(number, stamp);
                 }
                 Err(Error::Unknown(_)) => {
                     return Err(format!("a write of {} stayed unresolved", key(number)));
                 }
-                Err(Error::SessionExpired) => self.model.doubtful.push((number, stamp)),
+                Err(Error::SessionExpired) => self.model.unknown_writes.push((number, stamp)),
                 Err(_) => {}
             }
             all = all.and(written.map(drop));
@@ -192,44 +192,46 @@ impl Writer {
     }
 }
 
-impl Model {
+impl ExpectedValues {
     fn new(numbers: Range<u64>) -> Self {
-        Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, doubtful: Vec::new() }
+        Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, unknown_writes: Vec::new() }
     }
 
-    fn set(&mut self, number: u64, stamp: Stamp) {
+    fn record_write(&mut self, number: u64, stamp: Stamp) {
         self.stamps[(number - self.numbers.start) as usize] = stamp;
     }
 
     fn check(&self, number: u64, found: Option<&[u8]>) -> Result<(), Problem> {
         let written = self.stamps[(number - self.numbers.start) as usize];
-        let doubtful = self.doubtful.iter().filter(|(key, _)| *key == number).map(|(_, stamp)| *stamp);
+        let unknown_writes =
+            self.unknown_writes.iter().filter(|(key, _)| *key == number).map(|(_, stamp)| *stamp);
         let content = |stamp: Stamp| stamp.map(|stamp| value(number, stamp));
-        if doubtful.chain([written]).any(|stamp| content(stamp).as_deref() == found) {
+        if unknown_writes.chain([written]).any(|stamp| content(stamp).as_deref() == found) {
             return Ok(());
         }
-        let words = |value: Option<&[u8]>| match value {
+        let describe = |value: Option<&[u8]>| match value {
             Some(value) => format!("{} bytes from {:02x?} on", value.len(), value.get(..8).unwrap_or(value)),
             None => "nothing".into(),
         };
-        let (found, written) = (words(found), words(content(written).as_deref()));
+        let (found, written) = (describe(found), describe(content(written).as_deref()));
         Err(format!("{} holds {found}, but its last write left {written}", key(number)))
     }
 }
 
 /// An unknown outcome is retried until [`SETTLE_TIMEOUT`] after the clients were told to stop.
-async fn send(clerk: &Clerk, shared: &Shared, number: u64, stamp: Stamp) -> raftmap::Result<Written> {
+async fn send(clerk: &Clerk, shared: &SharedState, number: u64, stamp: Stamp) -> raftmap::Result<Written> {
     let command = match stamp {
         Some(stamp) => Command::Put { key: key(number).into(), value: value(number, stamp).into() },
         None => Command::Delete { key: key(number).into() },
     };
     let mut stopped = None;
     let more = || {
-        let is_over = shared.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT;
+        let is_over =
+            shared.is_stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > SETTLE_TIMEOUT;
         (!is_over).then_some(DEADLINE)
     };
     match clerk.write(command).await {
-        Err(Error::Unknown(pending)) => outcomes::resolve(pending, more).await,
+        Err(Error::Unknown(pending)) => outcomes::resolve_unknown(pending, more).await,
         known => known,
     }
 }
@@ -241,8 +243,8 @@ fn key(number: u64) -> String {
 /// Half of the values lie in a table's blocks, and the others apart from them.
 fn value(number: u64, stamp: u64) -> Vec<u8> {
     let mut random = Random::branch(stamp, number);
-    let words = 1 + random.below(BULK_VALUE_MAX / 8);
-    (0..words).flat_map(|_| random.next().to_le_bytes()).collect()
+    let word_count = 1 + random.below(BULK_VALUE_MAX / 8);
+    (0..word_count).flat_map(|_| random.next().to_le_bytes()).collect()
 }
 
 #[cfg(test)]
@@ -251,10 +253,10 @@ mod tests {
 
     #[test]
     fn a_key_holds_its_last_write_or_a_doubtful_one() {
-        let mut model = Model::new(10..13);
-        model.set(10, Some(5));
-        model.set(11, None);
-        model.doubtful.push((12, None));
+        let mut model = ExpectedValues::new(10..13);
+        model.record_write(10, Some(5));
+        model.record_write(11, None);
+        model.unknown_writes.push((12, None));
         let mut flipped = value(10, 5);
         *flipped.last_mut().unwrap() ^= 1;
         for (number, found, is_right) in [

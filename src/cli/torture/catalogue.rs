@@ -1,11 +1,11 @@
-//! The catalogue of faults: the kinds that `--faults` selects, and the variants ([`Sort`]) of each kind.
+//! The catalogue of faults: the kinds that `--faults` selects, and the variants ([`FaultVariant`]) of each kind.
 
 use std::collections::BTreeSet;
 use std::fmt;
 
 /// A value of `--faults`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
-pub(crate) enum Kind {
+pub(crate) enum FaultKind {
     /// SIGKILL and restart
     Kill,
     /// SIGSTOP and SIGCONT
@@ -25,7 +25,7 @@ pub(crate) enum Kind {
     Damage,
 }
 
-impl Kind {
+impl FaultKind {
     /// In the order of the table in docs/torture.md.
     pub(crate) const ALL: [Self; 8] = [
         Self::Kill,
@@ -44,20 +44,20 @@ impl Kind {
     }
 
     /// Whether this fault destroys a member's data directory, or may make the member give it up.
-    pub(crate) fn loses_disks(self) -> bool {
+    pub(crate) fn may_lose_data_directory(self) -> bool {
         matches!(self, Self::Wipe | Self::Replace | Self::Damage)
     }
 
     /// Whether a fault of kind `other` must wait until one of this kind has ended. Faults of one kind never overlap, and no
     /// member loses its data while another member's disk is lost or full.
     pub(crate) fn excludes(self, other: Self) -> bool {
-        let is_of_disks = |kind: Self| kind == Self::Disk || kind.loses_disks();
+        let is_of_disks = |kind: Self| kind == Self::Disk || kind.may_lose_data_directory();
         self == other || is_of_disks(self) && is_of_disks(other)
     }
 }
 
 /// As on the command line.
-impl fmt::Display for Kind {
+impl fmt::Display for FaultKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Kill => "kill",
@@ -74,7 +74,7 @@ impl fmt::Display for Kind {
 
 /// A variant of a fault kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Sort {
+pub(crate) enum FaultVariant {
     KillOne,
     KillLeader,
     KillMajority,
@@ -88,11 +88,11 @@ pub(crate) enum Sort {
     Halves,
     Bridge,
     Ring,
-    Mute,
-    Deaf,
+    MuteLeader,
+    DeafLeader,
     Slow,
     Lossy,
-    Doubling,
+    Duplicating,
     Reordering,
     Storm,
     FullOne,
@@ -105,33 +105,33 @@ pub(crate) enum Sort {
     DamageRunning,
     DamageLeader,
     DamageStopped,
-    Operator(Slip),
+    Operator(OperatorMistake),
 }
 
 /// An operator mistake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Slip {
+pub(crate) enum OperatorMistake {
     Unmounted,
     InitAgain,
     CopyOne,
     CopyAll,
-    Stray,
-    Foreign,
-    EditedLines,
+    StrayNode,
+    ForeignVolume,
+    EditedCommandLines,
     MoveAll,
     TrialRestore,
     DisksInTurn,
 }
 
-impl Slip {
+impl OperatorMistake {
     pub(crate) const ALL: [Self; 10] = [
         Self::Unmounted,
         Self::InitAgain,
         Self::CopyOne,
         Self::CopyAll,
-        Self::Stray,
-        Self::Foreign,
-        Self::EditedLines,
+        Self::StrayNode,
+        Self::ForeignVolume,
+        Self::EditedCommandLines,
         Self::MoveAll,
         Self::TrialRestore,
         Self::DisksInTurn,
@@ -143,9 +143,9 @@ impl Slip {
             Self::InitAgain => "init_again",
             Self::CopyOne => "copy_one",
             Self::CopyAll => "copy_all",
-            Self::Stray => "stray",
-            Self::Foreign => "foreign",
-            Self::EditedLines => "edited_lines",
+            Self::StrayNode => "stray",
+            Self::ForeignVolume => "foreign",
+            Self::EditedCommandLines => "edited_lines",
             Self::MoveAll => "move_all",
             Self::TrialRestore => "trial_restore",
             Self::DisksInTurn => "disks_in_turn",
@@ -153,9 +153,9 @@ impl Slip {
     }
 }
 
-impl Sort {
-    /// All variants except slips.
-    const TIMED: [Self; 30] = [
+impl FaultVariant {
+    /// All variants except operator mistakes.
+    const SCHEDULED: [Self; 30] = [
         Self::KillOne,
         Self::KillLeader,
         Self::KillMajority,
@@ -169,11 +169,11 @@ impl Sort {
         Self::Halves,
         Self::Bridge,
         Self::Ring,
-        Self::Mute,
-        Self::Deaf,
+        Self::MuteLeader,
+        Self::DeafLeader,
         Self::Slow,
         Self::Lossy,
-        Self::Doubling,
+        Self::Duplicating,
         Self::Reordering,
         Self::Storm,
         Self::FullOne,
@@ -189,39 +189,39 @@ impl Sort {
     ];
 
     /// The variant's kind, and its name within that kind.
-    pub(crate) fn name(self) -> (Kind, &'static str) {
+    pub(crate) fn name(self) -> (FaultKind, &'static str) {
         match self {
-            Self::KillOne => (Kind::Kill, "one"),
-            Self::KillLeader => (Kind::Kill, "leader"),
-            Self::KillMajority => (Kind::Kill, "majority"),
-            Self::KillAll => (Kind::Kill, "all"),
-            Self::KillInRecovery => (Kind::Kill, "in_recovery"),
-            Self::StopOne => (Kind::Stop, "one"),
-            Self::StopLeader => (Kind::Stop, "leader"),
-            Self::StopMajority => (Kind::Stop, "majority"),
-            Self::Isolate => (Kind::Partition, "isolate"),
-            Self::IsolateLeader => (Kind::Partition, "isolate_leader"),
-            Self::Halves => (Kind::Partition, "halves"),
-            Self::Bridge => (Kind::Partition, "bridge"),
-            Self::Ring => (Kind::Partition, "ring"),
-            Self::Mute => (Kind::Partition, "mute_leader"),
-            Self::Deaf => (Kind::Partition, "deaf_leader"),
-            Self::Slow => (Kind::Partition, "slow"),
-            Self::Lossy => (Kind::Partition, "lossy"),
-            Self::Doubling => (Kind::Partition, "doubling"),
-            Self::Reordering => (Kind::Partition, "reordering"),
-            Self::Storm => (Kind::Partition, "storm"),
-            Self::FullOne => (Kind::Disk, "one"),
-            Self::FullLeader => (Kind::Disk, "leader"),
-            Self::FullMajority => (Kind::Disk, "majority"),
-            Self::WipeOne => (Kind::Wipe, "one"),
-            Self::WipeLeader => (Kind::Wipe, "leader"),
-            Self::ReplaceOne => (Kind::Replace, "one"),
-            Self::ReplaceLeader => (Kind::Replace, "leader"),
-            Self::DamageRunning => (Kind::Damage, "running"),
-            Self::DamageLeader => (Kind::Damage, "leader"),
-            Self::DamageStopped => (Kind::Damage, "stopped"),
-            Self::Operator(slip) => (Kind::Operator, slip.name()),
+            Self::KillOne => (FaultKind::Kill, "one"),
+            Self::KillLeader => (FaultKind::Kill, "leader"),
+            Self::KillMajority => (FaultKind::Kill, "majority"),
+            Self::KillAll => (FaultKind::Kill, "all"),
+            Self::KillInRecovery => (FaultKind::Kill, "in_recovery"),
+            Self::StopOne => (FaultKind::Stop, "one"),
+            Self::StopLeader => (FaultKind::Stop, "leader"),
+            Self::StopMajority => (FaultKind::Stop, "majority"),
+            Self::Isolate => (FaultKind::Partition, "isolate"),
+            Self::IsolateLeader => (FaultKind::Partition, "isolate_leader"),
+            Self::Halves => (FaultKind::Partition, "halves"),
+            Self::Bridge => (FaultKind::Partition, "bridge"),
+            Self::Ring => (FaultKind::Partition, "ring"),
+            Self::MuteLeader => (FaultKind::Partition, "mute_leader"),
+            Self::DeafLeader => (FaultKind::Partition, "deaf_leader"),
+            Self::Slow => (FaultKind::Partition, "slow"),
+            Self::Lossy => (FaultKind::Partition, "lossy"),
+            Self::Duplicating => (FaultKind::Partition, "doubling"),
+            Self::Reordering => (FaultKind::Partition, "reordering"),
+            Self::Storm => (FaultKind::Partition, "storm"),
+            Self::FullOne => (FaultKind::Disk, "one"),
+            Self::FullLeader => (FaultKind::Disk, "leader"),
+            Self::FullMajority => (FaultKind::Disk, "majority"),
+            Self::WipeOne => (FaultKind::Wipe, "one"),
+            Self::WipeLeader => (FaultKind::Wipe, "leader"),
+            Self::ReplaceOne => (FaultKind::Replace, "one"),
+            Self::ReplaceLeader => (FaultKind::Replace, "leader"),
+            Self::DamageRunning => (FaultKind::Damage, "running"),
+            Self::DamageLeader => (FaultKind::Damage, "leader"),
+            Self::DamageStopped => (FaultKind::Damage, "stopped"),
+            Self::Operator(mistake) => (FaultKind::Operator, mistake.name()),
         }
     }
 
@@ -231,26 +231,27 @@ impl Sort {
         format!("{} {}", kind.json_name(), name.replace('_', " "))
     }
 
-    pub(crate) fn kind(self) -> Kind {
+    pub(crate) fn kind(self) -> FaultKind {
         self.name().0
     }
 
     /// All variants of `kinds` that apply to this many nodes. A ring of three is fully connected, so it is left out.
-    pub(crate) fn of(kinds: &BTreeSet<Kind>, nodes: u64) -> Vec<Self> {
-        let can_be = |sort: &Self| kinds.contains(&sort.kind()) && (*sort != Self::Ring || nodes > 3);
-        Self::TIMED.into_iter().chain(Slip::ALL.map(Self::Operator)).filter(can_be).collect()
+    pub(crate) fn of(kinds: &BTreeSet<FaultKind>, nodes: u64) -> Vec<Self> {
+        let can_be =
+            |variant: &Self| kinds.contains(&variant.kind()) && (*variant != Self::Ring || nodes > 3);
+        Self::SCHEDULED.into_iter().chain(OperatorMistake::ALL.map(Self::Operator)).filter(can_be).collect()
     }
 
     /// Whether this variant targets the leader.
-    pub(crate) fn is_for_leader(self) -> bool {
+    pub(crate) fn targets_leader(self) -> bool {
         matches!(
             self,
             Self::KillLeader
                 | Self::StopLeader
                 | Self::FullLeader
                 | Self::IsolateLeader
-                | Self::Mute
-                | Self::Deaf
+                | Self::MuteLeader
+                | Self::DeafLeader
                 | Self::WipeLeader
                 | Self::ReplaceLeader
                 | Self::DamageLeader
@@ -258,12 +259,12 @@ impl Sort {
     }
 
     /// Whether this variant can hit its target: a fault aimed at the leader needs a leader.
-    pub(crate) fn hits(self, leader: Option<u64>) -> bool {
-        leader.is_some() || !self.is_for_leader()
+    pub(crate) fn has_target(self, leader: Option<u64>) -> bool {
+        leader.is_some() || !self.targets_leader()
     }
 }
 
-impl fmt::Display for Sort {
+impl fmt::Display for FaultVariant {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (kind, name) = self.name();
         write!(f, "{kind} {}", name.replace('_', " "))

@@ -10,7 +10,7 @@ use raftmap::lines;
 use raftmap::{Clerk, Command, Error, Written};
 
 use super::cluster::outcomes;
-use super::ledger::{Ledger, Unwritable};
+use super::ledger::{Ledger, LedgerWriteError};
 use crate::cli::random::Random;
 use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
@@ -30,7 +30,7 @@ const OPERATIONS_MAX: usize = 200_000;
 /// The deadline of a call. After it the outcome is unknown and must be resolved.
 const DEADLINE: Duration = Duration::from_secs(3);
 /// A client's backoff after a failed operation.
-const AFTER_REFUSAL: Duration = Duration::from_millis(50);
+const ERROR_BACKOFF: Duration = Duration::from_millis(50);
 /// The pause between a client's operations in slow mode.
 const SLOW_PAUSE: Duration = Duration::from_millis(50);
 
@@ -38,7 +38,7 @@ const SLOW_PAUSE: Duration = Duration::from_millis(50);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
 
 /// What clients and faults share.
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     /// The zero of the run's clock.
     started: Instant,
     pub(crate) status_line: StatusLine,
@@ -59,7 +59,7 @@ pub(crate) struct Shared {
     pub(crate) audited: AtomicU64,
 }
 
-impl Shared {
+impl SharedState {
     /// Starts the run's clock.
     pub(crate) fn new() -> Arc<Self> {
         Arc::new(Self {
@@ -84,7 +84,7 @@ impl Shared {
     /// Prints an event with the elapsed time, above the status line.
     pub(crate) fn print_event(&self, text: &str) {
         self.status_line.clear();
-        output::note(&format!("{:9.2} s  {text}", self.started.elapsed().as_secs_f64()));
+        output::print_note(&format!("{:9.2} s  {text}", self.started.elapsed().as_secs_f64()));
     }
 
     /// Updates the status line for as long as it is polled. `over` is the part of `load` that had elapsed before this call.
@@ -114,12 +114,12 @@ impl Shared {
         self.stop.store(false, Ordering::Relaxed);
     }
 
-    pub(crate) fn ask_for_large(&self, large: bool) {
+    pub(crate) fn set_large_values(&self, large: bool) {
         self.large.store(large, Ordering::Relaxed);
     }
 
-    /// Switches slow mode on or off. Slips mostly wait, and clients must not use up [`OPERATIONS_MAX`] before a slip ends.
-    pub(crate) fn go_slowly(&self, slow: bool) {
+    /// Switches slow mode on or off. Operator mistakes mostly wait, and clients must not use up [`OPERATIONS_MAX`] before a mistake ends.
+    pub(crate) fn set_slow_mode(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
 
@@ -127,11 +127,11 @@ impl Shared {
         self.slow.load(Ordering::Relaxed)
     }
 
-    pub(super) fn stopped(&self) -> bool {
+    pub(super) fn is_stopped(&self) -> bool {
         self.stop.load(Ordering::Relaxed)
     }
 
-    fn sent(&self, log: u64, bytes: u64) -> u64 {
+    fn add_appended_bytes(&self, log: u64, bytes: u64) -> u64 {
         self.logs.get(log as usize).map_or(0, |sent| sent.fetch_add(bytes, Ordering::Relaxed))
     }
 }
@@ -140,42 +140,42 @@ pub(crate) struct Client {
     id: u32,
     clerk: Clerk,
     random: Random,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     ledger: Ledger,
     /// Operations so far, in all cycles.
     number: u32,
 }
 
 /// What a client did in a cycle.
-pub(crate) struct Work {
+pub(crate) struct ClientCycleResult {
     /// Handed back for the next cycle.
     pub(crate) client: Client,
     pub(crate) history: History,
     /// Whether every operation reached the ledger.
-    pub(crate) written: Result<(), Unwritable>,
+    pub(crate) written: Result<(), LedgerWriteError>,
 }
 
 impl Client {
-    pub(crate) fn new(id: u32, seed: u64, clerk: Clerk, shared: Arc<Shared>, ledger: Ledger) -> Self {
+    pub(crate) fn new(id: u32, seed: u64, clerk: Clerk, shared: Arc<SharedState>, ledger: Ledger) -> Self {
         let clerk = clerk.with_deadline(DEADLINE);
         Self { id, clerk, random: Random::branch(seed, id.into()), shared, ledger, number: 0 }
     }
 
-    /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `patience` after that.
-    pub(crate) async fn work(mut self, cycle: u64, patience: Duration) -> Work {
+    /// Works on the cycle's keys until told to stop. Unknown outcomes are resolved for up to `timeout` after that.
+    pub(crate) async fn work(mut self, cycle: u64, timeout: Duration) -> ClientCycleResult {
         let mut history = History::default();
         let mut written = Ok(());
-        while !self.shared.stopped() && history.len() < OPERATIONS_MAX && written.is_ok() {
+        while !self.shared.is_stopped() && history.len() < OPERATIONS_MAX && written.is_ok() {
             if self.shared.is_slow() {
                 tokio::time::sleep(SLOW_PAUSE).await;
             }
-            let (key, command, call) = self.choose(cycle);
+            let (key, command, call) = self.choose_operation(cycle);
             written = match command {
-                Some(command) => self.write(&mut history, key, command, call, patience).await,
+                Some(command) => self.write(&mut history, key, command, call, timeout).await,
                 None => self.read(&mut history, key).await,
             };
         }
-        Work { client: self, history, written }
+        ClientCycleResult { client: self, history, written }
     }
 
     /// Closes the client's session, best effort.
@@ -184,32 +184,32 @@ impl Client {
         let _expires = self.clerk.with_deadline(Duration::from_millis(500)).close_session().await;
     }
 
-    fn choose(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
+    fn choose_operation(&mut self, cycle: u64) -> (String, Option<Command>, Call) {
         self.number += 1;
         let token = format!("c{}-{:06};", self.id, self.number);
         match self.random.below(100) {
             0..40 => {
                 let (log, bytes) = (self.random.below(LOGS), token.len() as u64);
-                let key = log_key(cycle, log, self.shared.sent(log, bytes));
+                let key = log_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = Call::Append(Content::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
                 let log = self.random.below(LOGS);
-                (log_key(cycle, log, self.shared.sent(log, 0)), None, Call::Get)
+                (log_key(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
             }
             55..85 => {
                 let key = register_key(cycle, self.random.below(REGISTERS));
-                self.at_register(key, token)
+                self.register_operation(key, token)
             }
             _ => {
                 let key = slot_key(cycle, self.random.below(SLOTS));
-                self.at_slot(key, token)
+                self.slot_operation(key, token)
             }
         }
     }
 
-    fn at_register(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
+    fn register_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         let large = self.shared.large.load(Ordering::Relaxed);
         let (bytes, puts) = if large { (PUT_BYTES.1, 8) } else { (PUT_BYTES.0, 5) };
         let value = format!("{token:.<bytes$}");
@@ -219,7 +219,7 @@ impl Client {
         }
     }
 
-    fn at_slot(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
+    fn slot_operation(&mut self, key: String, token: String) -> (String, Option<Command>, Call) {
         match self.random.below(10) {
             0..3 => put(key, token),
             3..5 => (key.clone(), Some(Command::Delete { key: key.into() }), Call::Delete),
@@ -240,31 +240,34 @@ impl Client {
         key: String,
         command: Command,
         call: Call,
-        patience: Duration,
-    ) -> Result<(), Unwritable> {
+        timeout: Duration,
+    ) -> Result<(), LedgerWriteError> {
         let mut operation = self.operation(history, &key, call);
-        let value = outcomes::written(&command);
-        self.ledger.synced(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
+        let value = outcomes::written_value(&command);
+        self.ledger.append_and_sync(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
         let result = self.clerk.write(command).await;
-        operation.outcome = self.outcome(result, patience).await;
+        operation.outcome = self.outcome(result, timeout).await;
         history.push(operation);
         if operation.reply().is_some() {
             self.shared.acked.fetch_add(1, Ordering::Relaxed);
         }
         self.ledger.written(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
-        self.rest(&operation).await;
+        self.back_off_after_failure(&operation).await;
         Ok(())
     }
 
-    async fn read(&mut self, history: &mut History, key: String) -> Result<(), Unwritable> {
+    async fn read(&mut self, history: &mut History, key: String) -> Result<(), LedgerWriteError> {
         let mut operation = self.operation(history, &key, Call::Get);
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
-            tokio::time::sleep(AFTER_REFUSAL).await;
+            tokio::time::sleep(ERROR_BACKOFF).await;
             return self.ledger.written(|| lines::line(&operation, key.as_bytes(), None)).await;
         };
-        operation.outcome =
-            Outcome::Done { returned_ns: self.shared.now(), index, reply: outcomes::found(found.as_ref()) };
+        operation.outcome = Outcome::Done {
+            returned_ns: self.shared.now(),
+            index,
+            reply: outcomes::read_reply(found.as_ref()),
+        };
         history.push(operation);
         self.shared.reads.fetch_add(1, Ordering::Relaxed);
         let value = found.map(|found| found.value);
@@ -276,27 +279,28 @@ impl Client {
         Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
     }
 
-    async fn rest(&self, operation: &Operation) {
+    async fn back_off_after_failure(&self, operation: &Operation) {
         if operation.reply().is_none() {
-            tokio::time::sleep(AFTER_REFUSAL).await;
+            tokio::time::sleep(ERROR_BACKOFF).await;
         }
     }
 
-    /// A write's outcome. An unknown outcome is retried until `patience` after the client was told to stop.
-    async fn outcome(&self, result: raftmap::Result<Written>, patience: Duration) -> Outcome {
+    /// A write's outcome. An unknown outcome is retried until `timeout` after the client was told to stop.
+    async fn outcome(&self, result: raftmap::Result<Written>, timeout: Duration) -> Outcome {
         let mut stopped = None;
         let more = || {
-            let over = self.shared.stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > patience;
+            let over =
+                self.shared.is_stopped() && stopped.get_or_insert_with(Instant::now).elapsed() > timeout;
             (!over).then_some(DEADLINE)
         };
         let known = match result {
-            Err(Error::Unknown(pending)) => outcomes::resolve(pending, more).await,
+            Err(Error::Unknown(pending)) => outcomes::resolve_unknown(pending, more).await,
             known => known,
         };
         if matches!(known, Err(Error::Unknown(_))) {
             self.shared.unresolved.fetch_add(1, Ordering::Relaxed);
         }
-        outcomes::outcome(&known, self.shared.now())
+        outcomes::write_outcome(&known, self.shared.now())
     }
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Transfer {
 
 /// All account balances, as seen by one read, mirror or watch.
 #[derive(Clone, Debug)]
-pub(super) struct Sight {
+pub(super) struct BalanceView {
     pub(super) by: &'static str,
     pub(super) index: u64,
     pub(super) balances: Balances,
@@ -35,7 +35,7 @@ pub(super) struct Sight {
 
 /// One increment of the counter under the lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Count {
+pub(super) struct LockedIncrement {
     pub(super) version: u64,
     pub(super) token: u64,
     pub(super) written: i64,
@@ -43,49 +43,49 @@ pub(super) struct Count {
 
 /// The observations of one cycle.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Books {
+pub(super) struct Observations {
     pub(super) transfers: Vec<Transfer>,
-    pub(super) sights: Vec<Sight>,
+    pub(super) views: Vec<BalanceView>,
     /// Each watch event as `previous..index`: the watch claims that nothing changed in between.
     pub(super) events: Vec<Range<u64>>,
-    pub(super) counts: Vec<Count>,
+    pub(super) counts: Vec<LockedIncrement>,
     /// Keys that were seen to expire on time.
-    pub(super) lives: u64,
+    pub(super) expiries: u64,
     /// The sums to which acknowledged transactions have incremented the hot key.
     pub(super) increments: std::collections::BTreeSet<i64>,
 }
 
-impl Books {
+impl Observations {
     /// The number of observations to check, by name.
     pub(super) fn sizes(&self) -> [(&'static str, u64); 6] {
-        let [transfers, sights, events, counts] =
-            [self.transfers.len(), self.sights.len(), self.events.len(), self.counts.len()]
+        let [transfers, views, events, counts] =
+            [self.transfers.len(), self.views.len(), self.events.len(), self.counts.len()]
                 .map(|size| size as u64);
         [
             ("transactions", transfers),
-            ("views", sights),
+            ("views", views),
             ("events", events),
             ("locks", counts),
-            ("lives", self.lives),
+            ("lives", self.expiries),
             ("increments", self.increments.len() as u64),
         ]
     }
 
     /// Returns the first violation.
-    pub(super) fn judge(mut self) -> Result<(), Problem> {
+    pub(super) fn check(mut self) -> Result<(), Problem> {
         self.transfers.sort_by_key(|transfer| transfer.version);
         self.counts.sort();
         let states = self.replay()?;
-        self.sights.iter().try_for_each(|sight| self.judge_sight(&states, sight))?;
-        for Range { start: after, end: told } in &self.events {
+        self.views.iter().try_for_each(|view| self.check_view(&states, view))?;
+        for Range { start: after, end: reported } in &self.events {
             let next = states.range(after + 1..).next().map(|(version, _)| version);
-            if next != Some(told) {
+            if next != Some(reported) {
                 return Err(format!(
-                    "after index {after} a watch reported index {told}, but the next transaction is {next:?}"
+                    "after index {after} a watch reported index {reported}, but the next transaction is {next:?}"
                 ));
             }
         }
-        let mut before = Count { version: 0, token: 0, written: 0 };
+        let mut before = LockedIncrement { version: 0, token: 0, written: 0 };
         for count in self.counts {
             if count.written != before.written + 1 || count.token <= before.token {
                 return Err(format!(
@@ -111,8 +111,8 @@ impl Books {
         Ok(states)
     }
 
-    fn judge_sight(&self, states: &BTreeMap<u64, Balances>, sight: &Sight) -> Result<(), Problem> {
-        let Sight { by, index, balances, as_of, at_least } = sight;
+    fn check_view(&self, states: &BTreeMap<u64, Balances>, view: &BalanceView) -> Result<(), Problem> {
+        let BalanceView { by, index, balances, as_of, at_least } = view;
         let state = states.range(..=index).next_back().map(|(_, state)| *state).unwrap_or_default();
         if state != *balances {
             return Err(format!(
@@ -133,36 +133,45 @@ impl Books {
 mod tests {
     use super::*;
 
-    fn honest() -> Books {
+    fn consistent_observations() -> Observations {
         let transfer = |version, time| Transfer { version, moved: [-1, 1, 0, 0], time };
-        Books {
+        Observations {
             transfers: vec![transfer(5, 10..20), transfer(8, 30..40)],
-            sights: vec![Sight { by: "a read", index: 6, balances: [-1, 1, 0, 0], as_of: 35, at_least: 6 }],
+            views: vec![BalanceView {
+                by: "a read",
+                index: 6,
+                balances: [-1, 1, 0, 0],
+                as_of: 35,
+                at_least: 6,
+            }],
             events: vec![2..5, 5..8],
             counts: vec![
-                Count { version: 7, token: 3, written: 1 },
-                Count { version: 9, token: 4, written: 2 },
+                LockedIncrement { version: 7, token: 3, written: 1 },
+                LockedIncrement { version: 9, token: 4, written: 2 },
             ],
-            ..Books::default()
+            ..Observations::default()
         }
     }
 
     #[test]
     fn each_lie_is_found() {
-        assert_eq!(honest().judge(), Ok(()));
-        let check = |words: &str, lie: fn(&mut Books)| {
-            let mut books = honest();
-            lie(&mut books);
-            assert!(books.clone().judge().is_err_and(|found| found.contains(words)), "{words}: {books:?}");
+        assert_eq!(consistent_observations().check(), Ok(()));
+        let check = |message: &str, corrupt: fn(&mut Observations)| {
+            let mut observations = consistent_observations();
+            lie(&mut observations);
+            assert!(
+                observations.clone().check().is_err_and(|found| found.contains(message)),
+                "{message}: {observations:?}"
+            );
         };
-        check("add up", |books| books.sights[0].balances = [-2, 2, 0, 0]);
-        check("add up", |books| books.sights[0].balances = [-1, 0, 0, 0]);
-        check("stale", |books| books.sights[0].as_of = 41);
-        check("stale", |books| books.sights[0].at_least = 7);
-        check("after its end", |books| books.transfers[1].time = 1..9);
-        check("a watch", |books| books.events[0] = 2..8);
-        check("a watch", |books| books.events[1] = 5..5);
-        check("two clients held", |books| books.counts[1].written = 1);
-        check("token did not increase", |books| books.counts[1].token = 2);
+        check("add up", |observations| observations.views[0].balances = [-2, 2, 0, 0]);
+        check("add up", |observations| observations.views[0].balances = [-1, 0, 0, 0]);
+        check("stale", |observations| observations.views[0].as_of = 41);
+        check("stale", |observations| observations.views[0].at_least = 7);
+        check("after its end", |observations| observations.transfers[1].time = 1..9);
+        check("a watch", |observations| observations.events[0] = 2..8);
+        check("a watch", |observations| observations.events[1] = 5..5);
+        check("two clients held", |observations| observations.counts[1].written = 1);
+        check("token did not increase", |observations| observations.counts[1].token = 2);
     }
 }

@@ -6,31 +6,31 @@ use std::fmt;
 use serde_json::{Value, json};
 
 use super::cluster::nodes::Nodes;
-use super::settings::{MEMORY_ROOMY, MEMORY_SMALL};
+use super::settings::{MEMORY_LARGE, MEMORY_SMALL};
 use crate::cli::random::Random;
 
 /// Draws the memory of each machine. The draws have a random stream of their own, so they change no fault.
 #[derive(Clone, Debug)]
-pub(crate) struct Machines {
+pub(crate) struct NodeMemories {
     random: Random,
     memories: BTreeMap<u64, u64>,
 }
 
-impl Machines {
+impl NodeMemories {
     pub(crate) fn new(seed: u64, ids: &[u64]) -> Self {
-        let mut machines = Self { random: Random::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
-        ids.iter().for_each(|id| machines.renew(*id));
-        machines
+        let mut drawn = Self { random: Random::branch(seed, u64::MAX - 3), memories: BTreeMap::new() };
+        ids.iter().for_each(|id| drawn.redraw(*id));
+        drawn
     }
 
     /// Gives a node another machine. At most one has room for the whole map, and the others' memories differ if they can.
-    pub(crate) fn renew(&mut self, id: u64) {
+    pub(crate) fn redraw(&mut self, id: u64) {
         self.memories.remove(&id);
         let is_free = |memory: &u64| !self.memories.values().any(|other| other == memory);
         let small: Vec<u64> = MEMORY_SMALL.into_iter().filter(is_free).collect();
-        let is_roomy = self.random.below(6) == 0 && is_free(&MEMORY_ROOMY);
+        let is_roomy = self.random.below(6) == 0 && is_free(&MEMORY_LARGE);
         let small = small.get(self.random.below(small.len() as u64) as usize).copied();
-        self.memories.insert(id, if is_roomy { MEMORY_ROOMY } else { small.unwrap_or(MEMORY_SMALL[0]) });
+        self.memories.insert(id, if is_roomy { MEMORY_LARGE } else { small.unwrap_or(MEMORY_SMALL[0]) });
     }
 
     pub(crate) fn memory(&self, id: u64) -> Option<u64> {
@@ -61,7 +61,7 @@ const COUNTERS: [(&str, &str, &str); 5] = [
 
 /// What the nodes have done with tables. The counts are lower bounds: a killed node takes its latest ones along.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct TableUse {
+pub(crate) struct TableStats {
     /// The sums of [`COUNTERS`].
     counts: [u64; COUNTERS.len()],
     /// Each node's process, and its counts at the latest look.
@@ -77,13 +77,13 @@ pub(crate) struct TableUse {
     pub(crate) damage_repaired: u64,
 }
 
-impl TableUse {
+impl TableStats {
     /// Adds what the nodes have counted since the last look. Returns how many of them have tables.
-    pub(crate) async fn look(&mut self, nodes: &Nodes) -> usize {
+    pub(crate) async fn sample_counters(&mut self, nodes: &Nodes) -> usize {
         let all = nodes.counters().await;
         for (id, counters) in &all {
             let counts = COUNTERS.map(|(name, ..)| counters.get(name).copied().unwrap_or(0));
-            self.add(*id, nodes.process(*id), counts);
+            self.add(*id, nodes.pid(*id), counts);
         }
         all.values()
             .filter(|counters| counters.get("map_tables_now").is_some_and(|tables| *tables > 0))
@@ -116,9 +116,9 @@ impl TableUse {
     }
 }
 
-impl fmt::Display for TableUse {
+impl fmt::Display for TableStats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let counts = COUNTERS.iter().zip(self.counts).map(|((.., words), count)| format!("{count} {words}"));
+        let counts = COUNTERS.iter().zip(self.counts).map(|((.., label), count)| format!("{count} {label}"));
         writeln!(f, "tables      at least {}", counts.collect::<Vec<_>>().join(", "))?;
         let Self { mixed_cycles, bulk_reads, bulk_writes, damaged, damage_found, damage_repaired, .. } = self;
         writeln!(f, "            {damaged} damaged, {damage_found} found, {damage_repaired} repaired")?;
@@ -140,11 +140,11 @@ mod tests {
     fn memories_differ_and_at_most_one_is_roomy() {
         let mut with_roomy = 0;
         for seed in 0..100 {
-            let mut machines = Machines::new(seed, &[1, 2, 3]);
-            with_roomy += u64::from(machines.memories.values().any(|memory| *memory == MEMORY_ROOMY));
+            let mut memories = NodeMemories::new(seed, &[1, 2, 3]);
+            with_roomy += u64::from(memories.memories.values().any(|memory| *memory == MEMORY_LARGE));
             for id in [2, 1, 3, 3, 1] {
-                assert_eq!(machines.memories.values().collect::<BTreeSet<_>>().len(), 3, "{machines:?}");
-                machines.renew(id);
+                assert_eq!(memories.memories.values().collect::<BTreeSet<_>>().len(), 3, "{memories:?}");
+                memories.redraw(id);
             }
         }
         assert!((20..50).contains(&with_roomy), "{with_roomy}");
@@ -164,7 +164,7 @@ mod tests {
 
     #[test]
     fn counts_go_on_across_restarts() {
-        let mut used = TableUse::default();
+        let mut used = TableStats::default();
         for (id, process, count, sum) in [(1, 7, 3, 3), (1, 7, 5, 5), (2, 8, 1, 6), (1, 9, 6, 12)] {
             used.add(id, Some(process), [count; 5]);
             assert_eq!(used.written(), sum);

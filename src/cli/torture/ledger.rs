@@ -16,11 +16,11 @@ use std::thread::JoinHandle;
 use tokio::sync::{mpsc, oneshot};
 
 /// The capacity of the line queue. Senders wait while it is full.
-const WAITING_MAX: usize = 4_096;
+const QUEUED_LINES_MAX: usize = 4_096;
 
 /// The ledger file cannot be written. [`LedgerThread::finish`] returns the cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Unwritable;
+pub(crate) struct LedgerWriteError;
 
 /// A handle for appending lines. The default discards them. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl Ledger {
 
     /// Creates a ledger in an open file.
     pub(crate) fn in_file(file: File) -> io::Result<(Self, LedgerThread)> {
-        let (sender, receiver) = mpsc::channel(WAITING_MAX);
+        let (sender, receiver) = mpsc::channel(QUEUED_LINES_MAX);
         let syncs = file.metadata()?.is_file();
         let thread = std::thread::Builder::new().name("raftmap-ledger".into());
         let thread = thread.spawn(move || write(file, syncs, receiver))?;
@@ -57,17 +57,20 @@ impl Ledger {
     }
 
     /// Appends a line and waits until it is synced.
-    pub(crate) async fn synced(&self, line: impl FnOnce() -> String) -> Result<(), Unwritable> {
+    pub(crate) async fn append_and_sync(
+        &self,
+        line: impl FnOnce() -> String,
+    ) -> Result<(), LedgerWriteError> {
         let Some(thread) = &self.0 else { return Ok(()) };
         let (sender, done) = oneshot::channel();
-        thread.send(Entry { line: line(), synced: Some(sender) }).await.map_err(|_| Unwritable)?;
-        done.await.map_err(|_| Unwritable)
+        thread.send(Entry { line: line(), synced: Some(sender) }).await.map_err(|_| LedgerWriteError)?;
+        done.await.map_err(|_| LedgerWriteError)
     }
 
     /// Queues a line without waiting for its write and sync.
-    pub(crate) async fn written(&self, line: impl FnOnce() -> String) -> Result<(), Unwritable> {
+    pub(crate) async fn append(&self, line: impl FnOnce() -> String) -> Result<(), LedgerWriteError> {
         let Some(thread) = &self.0 else { return Ok(()) };
-        thread.send(Entry { line: line(), synced: None }).await.map_err(|_| Unwritable)
+        thread.send(Entry { line: line(), synced: None }).await.map_err(|_| LedgerWriteError)
     }
 }
 
@@ -96,7 +99,7 @@ fn write_all(
 ) -> io::Result<()> {
     let mut text = String::new();
     while let Some(first) = lines.blocking_recv() {
-        let more = std::iter::from_fn(|| lines.try_recv().ok()).take(WAITING_MAX);
+        let more = std::iter::from_fn(|| lines.try_recv().ok()).take(QUEUED_LINES_MAX);
         for entry in std::iter::once(first).chain(more) {
             text.push_str(&entry.line);
             text.push('\n');
@@ -123,16 +126,16 @@ mod tests {
 
     use super::*;
     use crate::cli::random::Random;
-    use crate::cli::torture::clients::{Client, Shared};
+    use crate::cli::torture::clients::{Client, SharedState};
 
     #[tokio::test]
     async fn a_line_is_in_the_file_when_it_is_called_synced() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("history.jsonl");
         let (ledger, thread) = Ledger::create(&path).expect("a ledger");
-        ledger.synced(|| "one".into()).await.expect("synced");
+        ledger.append_and_sync(|| "one".into()).await.expect("synced");
         assert_eq!(std::fs::read_to_string(&path).expect("readable"), "one\n");
-        ledger.written(|| "two".into()).await.expect("written");
+        ledger.append(|| "two".into()).await.expect("written");
         drop(ledger);
         thread.finish().expect("no error");
         assert_eq!(std::fs::read_to_string(&path).expect("readable"), "one\ntwo\n");
@@ -141,15 +144,15 @@ mod tests {
 
     /// What its first two lines, and its thread, say of a device that takes no line, or takes it and cannot
     /// sync it.
-    async fn failing(device: &str) {
+    async fn assert_write_fails(device: &str) {
         let file = OpenOptions::new().append(true).open(device).expect("a device");
         let (sender, receiver) = mpsc::channel(8);
         let (ledger, thread) = (
             Ledger(Some(sender)),
             LedgerThread(Some(std::thread::spawn(move || write(file, true, receiver)))),
         );
-        assert_eq!(ledger.synced(|| "one".into()).await, Err(Unwritable), "{device}");
-        assert_eq!(ledger.written(|| "two".into()).await, Err(Unwritable), "{device}");
+        assert_eq!(ledger.append_and_sync(|| "one".into()).await, Err(LedgerWriteError), "{device}");
+        assert_eq!(ledger.append(|| "two".into()).await, Err(LedgerWriteError), "{device}");
         assert!(thread.finish().is_err(), "{device}");
     }
 
@@ -158,7 +161,7 @@ mod tests {
         for (device, takes) in [("/dev/null", true), ("/dev/full", false)] {
             let file = OpenOptions::new().append(true).open(device).expect("a device");
             let (ledger, thread) = Ledger::in_file(file).expect("a ledger");
-            assert_eq!(ledger.synced(|| "one".into()).await.is_ok(), takes, "{device}");
+            assert_eq!(ledger.append_and_sync(|| "one".into()).await.is_ok(), takes, "{device}");
             drop(ledger);
             assert_eq!(thread.finish().is_ok(), takes, "{device}");
         }
@@ -166,13 +169,13 @@ mod tests {
 
     #[tokio::test]
     async fn a_ledger_that_cannot_be_written_says_so() {
-        failing("/dev/full").await;
+        assert_write_fails("/dev/full").await;
     }
 
     /// Linux refuses to sync this device, which takes every write.
     #[tokio::test]
     async fn a_line_that_cannot_be_synced_is_not_called_synced() {
-        failing("/dev/null").await;
+        assert_write_fails("/dev/null").await;
     }
 
     /// A server that listens and a disk that takes its time: nothing reaches the one before the other is
@@ -185,7 +188,7 @@ mod tests {
         let clerk = Clerk::connect(&[address], &ConnectOptions::default()).expect("a clerk");
         // A client of this seed begins with a write.
         let seed = (0..).find(|seed| Random::branch(*seed, 1).below(100) == 0).expect("a seed");
-        let shared = Shared::new();
+        let shared = SharedState::new();
         shared.begin();
         let client = Client::new(1, seed, clerk, shared, Ledger(Some(sender)));
         let working = tokio::spawn(client.work(1, Duration::ZERO));

@@ -28,26 +28,27 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::catalogue::Kind;
-use self::cluster::directory::Place;
-use self::cluster::nodes::Line;
+use self::catalogue::FaultKind;
+use self::cluster::directory::RunDirectory;
+use self::cluster::nodes::PeerFlags;
 use self::ledger::Ledger;
 use self::report::Report;
-use self::run::{Course, Play};
+use self::run::{RunParameters, TortureRun};
 use self::totals::Totals;
 use super::exit::{Exit, Failure, Outcome, chain};
-use super::random::fresh_seed;
+use super::random::random_seed;
 use super::terminal::output::{self, Style};
 use super::terminal::signals;
 use clap::ValueEnum;
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
 
 /// The fault kinds used without `--faults`.
-const USUAL: [Kind; 4] = [Kind::Kill, Kind::Stop, Kind::Partition, Kind::Disk];
-/// Without `--faults`, runs of at least this length also include slips. One slip may take longer than a shorter run.
-const SLIPS_FROM: Duration = Duration::from_secs(60);
+const DEFAULT_FAULT_KINDS: [FaultKind; 4] =
+    [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk];
+/// Without `--faults`, runs of at least this length also include operator mistakes. One mistake may take longer than a shorter run.
+const OPERATOR_FAULTS_FROM: Duration = Duration::from_secs(60);
 /// The ledger's default file name in the run's directory.
-const HISTORY: &str = "history.jsonl";
+const HISTORY_FILE: &str = "history.jsonl";
 
 const HELP: &str = "\
 Runs cycles of 20 to 50 s. Each injects faults chosen by the seed, heals them, and checks: one leader, equal replicas,
@@ -95,8 +96,8 @@ pub(crate) struct Args {
     #[arg(long, default_value_t = 8, value_parser = clap::value_parser!(u64).range(1..=64))]
     clients: u64,
     /// Faults to inject. Default: kill, stop, partition and disk, plus operator in a run of a minute or more, and damage with --large
-    #[arg(long, value_parser = kinds(), value_delimiter = ',')]
-    faults: Vec<Option<Kind>>,
+    #[arg(long, value_parser = fault_kind_parser(), value_delimiter = ',')]
+    faults: Vec<Option<FaultKind>>,
     /// Make the map outgrow the nodes' memory
     #[arg(long)]
     large: bool,
@@ -137,93 +138,109 @@ fn parse_minutes(text: &str) -> Result<Duration, String> {
 }
 
 /// Parses a fault kind, or the empty item after a comma.
-fn kinds() -> impl TypedValueParser<Value = Option<Kind>> {
-    let values =
-        Kind::ALL.iter().filter_map(ValueEnum::to_possible_value).chain([PossibleValue::new("").hide(true)]);
-    PossibleValuesParser::new(values).map(|name| Kind::from_str(&name, false).ok())
+fn fault_kind_parser() -> impl TypedValueParser<Value = Option<FaultKind>> {
+    let values = FaultKind::ALL
+        .iter()
+        .filter_map(ValueEnum::to_possible_value)
+        .chain([PossibleValue::new("").hide(true)]);
+    PossibleValuesParser::new(values).map(|name| FaultKind::from_str(&name, false).ok())
 }
 
 impl Args {
-    fn asked(&self) -> Result<BTreeSet<Kind>, Failure> {
+    fn fault_kinds(&self) -> Result<BTreeSet<FaultKind>, Failure> {
         if self.faults.is_empty() {
-            let (slip, damage) =
-                ((self.minutes >= SLIPS_FROM).then_some(Kind::Operator), self.large.then_some(Kind::Damage));
-            return Ok(USUAL.into_iter().chain(slip).chain(damage).collect());
+            let (mistake, damage) = (
+                (self.minutes >= OPERATOR_FAULTS_FROM).then_some(FaultKind::Operator),
+                self.large.then_some(FaultKind::Damage),
+            );
+            return Ok(DEFAULT_FAULT_KINDS.into_iter().chain(mistake).chain(damage).collect());
         }
         let named = self.faults.strip_suffix(&[None]).unwrap_or(&self.faults);
         if named.is_empty() || named.contains(&None) {
             return Err(Failure::usage("--faults has an empty item"));
         }
-        let asked: BTreeSet<Kind> = named.iter().flatten().copied().collect();
-        if asked.len() != named.len() {
+        let fault_kinds: BTreeSet<FaultKind> = named.iter().flatten().copied().collect();
+        if fault_kinds.len() != named.len() {
             return Err(Failure::usage("--faults names a kind twice: name each once"));
         }
-        Ok(asked)
+        Ok(fault_kinds)
     }
 
-    fn history(&self, place: &Place) -> Result<PathBuf, Failure> {
-        let Some(path) = &self.history else { return Ok(place.path().join(HISTORY)) };
+    fn history(&self, directory: &RunDirectory) -> Result<PathBuf, Failure> {
+        let Some(path) = &self.history else { return Ok(directory.path().join(HISTORY_FILE)) };
         if path.exists() {
-            let words = format!(
+            let message = format!(
                 "--history {} exists: name a new file, a ledger is never overwritten",
                 path.display()
             );
-            return Err(Failure::usage(words));
+            return Err(Failure::usage(message));
         }
         Ok(path.clone())
     }
 
     /// The seed from `--seed`, else the tally's next seed, else a random one.
     fn seed(&self) -> Result<u64, Failure> {
-        let Some(path) = &self.tally else { return Ok(self.seed.unwrap_or_else(fresh_seed)) };
+        let Some(path) = &self.tally else { return Ok(self.seed.unwrap_or_else(random_seed)) };
         let totals = Totals::load(path).map_err(Failure::usage)?;
         // Detect an unwritable tally file now rather than after the run.
         totals.save(path).map_err(Failure::usage)?;
-        Ok(self.seed.or(totals.next_seed()).unwrap_or_else(fresh_seed))
+        Ok(self.seed.or(totals.next_seed()).unwrap_or_else(random_seed))
     }
 }
 
 /// Runs the test, prints the report, and keeps the data on failure.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
-    let asked = args.asked()?;
-    let place = Place::new(args.dir.as_deref(), "raftmap-torture-")?;
-    let (history, seed) = (args.history(&place)?, args.seed()?);
-    let line = if seed.is_multiple_of(2) { Line::Join } else { Line::Peers };
-    let is_large = args.large || asked.contains(&Kind::Damage);
-    let report =
-        Report { seed, nodes: args.nodes, clients: args.clients, asked, is_large, line, ..Report::default() };
-    let mut report = play(report, args.minutes, place.path(), &history).await?;
+    let fault_kinds = args.fault_kinds()?;
+    let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
+    let (history, seed) = (args.history(&directory)?, args.seed()?);
+    let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
+    let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
+    let report = Report {
+        seed,
+        nodes: args.nodes,
+        clients: args.clients,
+        fault_kinds,
+        is_large,
+        peer_flags,
+        ..Report::default()
+    };
+    let mut report = run_until_done(report, args.minutes, directory.path(), &history).await?;
     if let Some(path) = &args.tally {
         match Totals::add_to(path, &report) {
             Ok(totals) => report.totals = Some(totals),
-            Err(words) => report.tally.problem(words),
+            Err(message) => report.stats.add_problem(message),
         }
     }
-    report.kept = place.leave(report.passed() && !args.keep);
+    report.kept = directory.keep_or_delete(report.passed() && !args.keep);
     report.history = (args.history.is_some() || report.kept.is_some()).then_some(history);
-    signals::end_at_once();
+    signals::exit_on_stop_signal();
     style.print(|| report.to_string(), || report.json())?;
     Ok(if report.passed() { Exit::Done } else { Exit::No })
 }
 
 /// Runs until the test is finished, healed and checked, or until a second stop signal arrives.
-async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) -> Result<Report, Failure> {
+async fn run_until_done(
+    mut report: Report,
+    load: Duration,
+    dir: &Path,
+    history: &Path,
+) -> Result<Report, Failure> {
     let ledger = match Ledger::create(history) {
         Ok(ledger) => ledger,
         Err(error) => {
-            report.tally.problem(format!("cannot create the ledger {}: {error}", history.display()));
+            report.stats.add_problem(format!("cannot create the ledger {}: {error}", history.display()));
             return Ok(report);
         }
     };
     let (dir, history) = (dir.to_owned(), Some(history.to_owned()));
-    let course = Course { dir, load, kill_every: None, ledger: history };
+    let parameters = RunParameters { dir, load, kill_every: None, ledger: history };
     let (stop, stopped) = watch::channel(None);
-    let signal = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
-    let mut play = Play::new(report, course, ledger, stopped);
+    let signal = signals::stop_signal_future().map_err(|error| Failure::not_done(chain(&error)))?;
+    let mut torture = TortureRun::new(report, parameters, ledger, stopped);
     let signals = async {
         let name = signal.await;
-        let again = signals::asked_to_stop();
-        output::note(&format!(
+        let again = signals::stop_signal_future();
+        output::print_note(&format!(
             "raftmap: {name}: healing, checking and reporting; a second signal exits at once"
         ));
         stop.send_replace(Some(name));
@@ -233,12 +250,12 @@ async fn play(mut report: Report, load: Duration, dir: &Path, history: &Path) ->
         }
     };
     let cut_off = tokio::select! {
-        () = play.run() => None,
+        () = torture.run() => None,
         name = signals => Some(format!("stopped by a second {name}: the remaining checks were skipped")),
     };
-    let mut report = play.end().await;
-    if let Some(words) = cut_off {
-        report.tally.problem(words);
+    let mut report = torture.end().await;
+    if let Some(message) = cut_off {
+        report.stats.add_problem(message);
     }
     Ok(report)
 }
@@ -251,7 +268,10 @@ mod tests {
     fn slip_is_an_alias_of_the_operator_fault() {
         let command = clap::Command::new("torture");
         for name in ["slip", "operator"] {
-            assert_eq!(kinds().parse_ref(&command, None, name.as_ref()).ok(), Some(Some(Kind::Operator)));
+            assert_eq!(
+                fault_kind_parser().parse_ref(&command, None, name.as_ref()).ok(),
+                Some(Some(FaultKind::Operator))
+            );
         }
     }
 
@@ -260,8 +280,8 @@ mod tests {
         assert_eq!(parse_minutes("0.25"), Ok(Duration::from_secs(15)));
         assert_eq!(parse_minutes("30"), Ok(Duration::from_secs(1_800)));
         for text in ["0", "-1", "NaN", "inf", "x", "", "10081"] {
-            let words = parse_minutes(text).expect_err(text);
-            assert!(words.contains("from 0.2 to 10080"), "{words}");
+            let message = parse_minutes(text).expect_err(text);
+            assert!(message.contains("from 0.2 to 10080"), "{message}");
         }
     }
 }

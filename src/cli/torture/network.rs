@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use raftmap::net::relay::{Counts, Relay, Weather};
 use tokio::runtime::{Builder, Runtime};
 
-use super::catalogue::Sort;
+use super::catalogue::FaultVariant;
 use super::cluster::nodes::Nodes;
 use crate::cli::random::Random;
 
@@ -25,10 +25,10 @@ pub(crate) struct Network {
     /// The directed links that are cut, as `(from, to)`.
     cuts: BTreeSet<(u64, u64)>,
     /// The conditions on all other links, including the clients'.
-    weather: Weather,
+    conditions: Weather,
     /// Runs the relays. Taken only on drop.
     runtime: Option<Runtime>,
-    dice: Random,
+    random: Random,
 }
 
 impl Network {
@@ -38,26 +38,26 @@ impl Network {
             relays: BTreeMap::new(),
             gone: Counts::default(),
             cuts: BTreeSet::new(),
-            weather: Weather::default(),
+            conditions: Weather::default(),
             runtime: None,
-            dice: Random::new(0),
+            random: Random::new(0),
         }
     }
 
     /// Puts a relay in front of each node, and configures the nodes to use the relays.
     pub(crate) async fn between(nodes: &mut Nodes, seed: u64) -> io::Result<Self> {
-        let dice = Random::branch(seed, u64::MAX - 1);
+        let random = Random::branch(seed, u64::MAX - 1);
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("raftmap-relays")
             .enable_all()
             .build()?;
         let mut network = Self::direct();
-        (network.runtime, network.dice) = (Some(runtime), dice);
+        (network.runtime, network.random) = (Some(runtime), random);
         for id in nodes.ids() {
-            network.lead_to(nodes, id).await?;
+            network.add_relay(nodes, id).await?;
         }
-        nodes.ids().into_iter().for_each(|id| network.tell(nodes, id));
+        nodes.ids().into_iter().for_each(|id| network.set_addresses_of(nodes, id));
         Ok(network)
     }
 
@@ -65,18 +65,18 @@ impl Network {
     ///
     /// # Errors
     /// No port is free for another relay.
-    pub(crate) async fn begin_anew(&mut self, nodes: &mut Nodes, id: u64) -> io::Result<()> {
+    pub(crate) async fn readdress_restarted_node(&mut self, nodes: &mut Nodes, id: u64) -> io::Result<()> {
         if self.runtime.is_some() && self.relays.get(&id).map(Relay::target) != nodes.address(id) {
-            self.lead_to(nodes, id).await?;
+            self.add_relay(nodes, id).await?;
         }
-        self.tell(nodes, id);
+        self.set_addresses_of(nodes, id);
         Ok(())
     }
 
     /// Puts a relay in front of the node's current address.
-    async fn lead_to(&mut self, nodes: &Nodes, id: u64) -> io::Result<()> {
+    async fn add_relay(&mut self, nodes: &Nodes, id: u64) -> io::Result<()> {
         let (Some(runtime), Some(target)) = (&self.runtime, nodes.address(id)) else { return Ok(()) };
-        let bound = runtime.handle().spawn(Relay::bind(ANY, target, self.dice.next())).await;
+        let bound = runtime.handle().spawn(Relay::bind(ANY, target, self.random.next())).await;
         let relay = bound.unwrap_or_else(|error| Err(io::Error::other(error)))?;
         if let Some(gone) = self.relays.insert(id, relay) {
             let (there, back) = gone.counts();
@@ -88,11 +88,11 @@ impl Network {
     }
 
     /// Gives a node all current addresses, effective from its next start.
-    pub(crate) fn tell(&self, nodes: &mut Nodes, id: u64) {
+    pub(crate) fn set_addresses_of(&self, nodes: &mut Nodes, id: u64) {
         for other in nodes.ids() {
             let relay = self.relays.get(&other).map(Relay::address);
             if let Some(address) = relay.or(nodes.address(other)) {
-                nodes.place(id, other, address);
+                nodes.set_peer_address(id, other, address);
             }
         }
     }
@@ -107,21 +107,21 @@ impl Network {
 
     /// Cuts these directed links, and restores all others.
     pub(crate) fn cut(&mut self, cuts: BTreeSet<(u64, u64)>) {
-        (self.cuts, self.weather) = (cuts, Weather::default());
+        (self.cuts, self.conditions) = (cuts, Weather::default());
         self.apply();
     }
 
     /// Applies these conditions to all links, including the clients'.
-    pub(crate) fn set(&mut self, weather: Weather) {
-        (self.cuts, self.weather) = (BTreeSet::new(), weather);
+    pub(crate) fn set_conditions(&mut self, conditions: Weather) {
+        (self.cuts, self.conditions) = (BTreeSet::new(), conditions);
         self.apply();
     }
 
     fn apply(&self) {
-        let way = |from, to| if self.cuts.contains(&(from, to)) { Weather::CUT } else { self.weather };
+        let way = |from, to| if self.cuts.contains(&(from, to)) { Weather::CUT } else { self.conditions };
         for (to, relay) in &self.relays {
-            relay.set_there(self.weather);
-            relay.set_back(self.weather);
+            relay.set_there(self.conditions);
+            relay.set_back(self.conditions);
             // A connection carries both directions, whichever node opened it.
             for (from, other) in self.relays.iter().filter(|(from, _)| *from != to) {
                 relay.set_apart(other.target(), way(*from, *to), way(*to, *from));
@@ -130,17 +130,17 @@ impl Network {
     }
 
     /// Whether this fault has affected any datagram since `before`.
-    pub(crate) fn met(&self, sort: Sort, before: &Counts) -> bool {
+    pub(crate) fn has_affected_datagrams(&self, variant: FaultVariant, before: &Counts) -> bool {
         let now = self.counts();
         let cut = now.cut > before.cut;
         let lost = now.lost > before.lost;
         let (doubled, held) = (now.doubled > before.doubled, now.held > before.held);
-        match sort {
-            Sort::Slow => now.delayed > before.delayed,
-            Sort::Lossy => lost,
-            Sort::Doubling => doubled,
-            Sort::Reordering => held,
-            Sort::Storm => lost && doubled && held,
+        match variant {
+            FaultVariant::Slow => now.delayed > before.delayed,
+            FaultVariant::Lossy => lost,
+            FaultVariant::Duplicating => doubled,
+            FaultVariant::Reordering => held,
+            FaultVariant::Storm => lost && doubled && held,
             _ => cut,
         }
     }
@@ -173,12 +173,12 @@ mod tests {
     use std::time::Duration;
 
     /// Whether some of many datagrams through one relay meet that fault.
-    async fn meets(sort: Sort, weather: Weather) -> bool {
+    async fn is_any_datagram_affected(variant: FaultVariant, conditions: Weather) -> bool {
         const SENT: u64 = 200;
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
         let mut network = Network::between(&mut nodes, 1).await.expect("relays");
         let before = network.counts();
-        network.set(weather);
+        network.set_conditions(conditions);
         let socket = std::net::UdpSocket::bind(ANY).expect("a socket");
         for _ in 0..SENT {
             socket.send_to(b"x", network.addresses(&nodes)[0]).expect("sent");
@@ -186,7 +186,7 @@ mod tests {
         while network.counts().came < SENT {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
-        network.met(sort, &before)
+        network.has_affected_datagrams(variant, &before)
     }
 
     #[tokio::test]
@@ -197,18 +197,18 @@ mod tests {
         let (slow, held) =
             (Weather { delay: Duration::from_millis(1), ..calm }, Weather { held_per_mille: 300, ..calm });
         let storm = Weather { lost_per_mille: 300, doubled_per_mille: 300, held_per_mille: 300, ..calm };
-        for (sort, weather) in [
-            (Sort::Isolate, Weather::CUT),
-            (Sort::Slow, slow),
-            (Sort::Lossy, lossy),
-            (Sort::Doubling, doubling),
-            (Sort::Reordering, held),
-            (Sort::Storm, storm),
+        for (variant, conditions) in [
+            (FaultVariant::Isolate, Weather::CUT),
+            (FaultVariant::Slow, slow),
+            (FaultVariant::Lossy, lossy),
+            (FaultVariant::Duplicating, doubling),
+            (FaultVariant::Reordering, held),
+            (FaultVariant::Storm, storm),
         ] {
-            assert!(meets(sort, weather).await, "{sort:?}");
-            assert!(!meets(sort, calm).await, "{sort:?}");
+            assert!(is_any_datagram_affected(variant, conditions).await, "{variant:?}");
+            assert!(!is_any_datagram_affected(variant, calm).await, "{variant:?}");
         }
-        assert!(!meets(Sort::Storm, lossy).await, "all of it");
+        assert!(!is_any_datagram_affected(FaultVariant::Storm, lossy).await, "all of it");
     }
 
     #[tokio::test]
@@ -222,7 +222,7 @@ mod tests {
         assert_eq!(network.relays[&1].weather_of(homes[1]), (good, cut));
         assert_eq!(network.relays[&3].weather_of(homes[0]), (good, good));
         assert_eq!(network.relays[&2].weather(), (good, good), "clients get through");
-        network.set(good);
+        network.set_conditions(good);
         assert_eq!(network.relays[&2].weather_of(homes[0]), (good, good));
     }
 
@@ -232,8 +232,8 @@ mod tests {
         let mut network = Network::between(&mut nodes, 1).await.expect("relays");
         let before = network.addresses(&nodes);
         network.cut([(1, 2)].into());
-        nodes.move_away(1).expect("a port");
-        network.begin_anew(&mut nodes, 1).await.expect("a relay");
+        nodes.move_to_new_address(1).expect("a port");
+        network.readdress_restarted_node(&mut nodes, 1).await.expect("a relay");
         let home = nodes.address(1).expect("it is there");
         assert_eq!(network.relays[&2].weather_of(home), (Weather::CUT, Weather::default()));
         let after = network.addresses(&nodes);

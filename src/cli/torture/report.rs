@@ -8,28 +8,28 @@ use std::time::Duration;
 use raftmap::net::relay::Counts;
 use serde_json::{Map, Value, json};
 
-use super::catalogue::{Kind, Slip, Sort};
-use super::cluster::nodes::Line;
-use super::stats::{Most, Tally};
+use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
+use super::cluster::nodes::PeerFlags;
+use super::stats::{PeakUsage, RunStats};
 use super::totals::Totals;
 
 /// A cycle with fewer acknowledged operations is idle. A run fails if more than one in ten of its cycles are idle.
 pub(crate) const ACKNOWLEDGED_MIN: u64 = 50;
 /// Once this many faults per variant have been started, a variant that never took effect fails the run.
-pub(crate) const ROUNDS_ENOUGH: u64 = 6;
+pub(crate) const FAULTS_PER_VARIANT_MIN: u64 = 6;
 /// A run's parameters and results.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Report {
     pub(crate) seed: u64,
     pub(crate) nodes: u64,
     pub(crate) clients: u64,
-    pub(crate) asked: BTreeSet<Kind>,
+    pub(crate) fault_kinds: BTreeSet<FaultKind>,
     /// Whether the map outgrows the nodes' memory.
     pub(crate) is_large: bool,
     /// The members' command line, and so how the cluster was bootstrapped.
-    pub(crate) line: Line,
+    pub(crate) peer_flags: PeerFlags,
     pub(crate) ran: Duration,
-    pub(crate) tally: Tally,
+    pub(crate) stats: RunStats,
     pub(crate) datagrams: Counts,
     /// Whether the run finished all requested faults and checks.
     pub(crate) complete: bool,
@@ -44,61 +44,63 @@ pub(crate) struct Report {
 impl Report {
     /// Whether the run is clean and exercised enough to be conclusive.
     pub(crate) fn passed(&self) -> bool {
-        self.is_clean() && self.says_nothing().is_none()
+        self.is_clean() && self.why_inconclusive().is_none()
     }
 
     /// Whether the run is complete and found no problem.
     pub(crate) fn is_clean(&self) -> bool {
-        let tally = &self.tally;
+        let stats = &self.stats;
         self.complete
-            && tally.words().is_empty()
-            && tally.found.is_empty()
-            && tally.unresolved == 0
-            && tally.changed_later == 0
+            && stats.failure_messages().is_empty()
+            && stats.found.is_empty()
+            && stats.unresolved == 0
+            && stats.changed_later == 0
     }
 
     pub(crate) fn why_not_passed(&self) -> Option<String> {
         if self.passed() {
             return None;
         }
-        let problem = self.tally.words().first().map(|words| (*words).to_owned());
-        Some(problem.or_else(|| self.says_nothing()).unwrap_or_else(|| "see its report".into()))
+        let problem = self.stats.failure_messages().first().map(|message| (*message).to_owned());
+        Some(problem.or_else(|| self.why_inconclusive()).unwrap_or_else(|| "see its report".into()))
     }
 
     /// Why the run is inconclusive even if it found no problem: too few faults took effect, or too little was checked.
-    pub(crate) fn says_nothing(&self) -> Option<String> {
-        let tally = &self.tally;
-        if self.is_large && tally.tables.written() == 0 {
+    pub(crate) fn why_inconclusive(&self) -> Option<String> {
+        let stats = &self.stats;
+        if self.is_large && stats.tables.written() == 0 {
             return Some("no node wrote a table".into());
         }
-        if self.is_large && (tally.tables.bulk_writes == 0 || tally.tables.bulk_reads == 0) {
+        if self.is_large && (stats.tables.bulk_writes == 0 || stats.tables.bulk_reads == 0) {
             return Some("the bulk keys were not both written and read".into());
         }
-        if self.asked.contains(&Kind::Damage) && tally.fired_of(Kind::Damage) == 0 {
-            let damaged = tally.tables.damaged;
+        if self.fault_kinds.contains(&FaultKind::Damage) && stats.count_of_kind(FaultKind::Damage) == 0 {
+            let damaged = stats.tables.damaged;
             return Some(format!("none of {damaged} damaged tables was found and repaired"));
         }
-        if let Some(kind) = self.asked.iter().find(|kind| tally.fired_of(**kind) == 0) {
+        if let Some(kind) = self.fault_kinds.iter().find(|kind| stats.count_of_kind(**kind) == 0) {
             return Some(format!("no fault of the kind `{}` took effect", kind));
         }
-        if let Some(sort) = self.never_fired().into_iter().find(|sort| self.had_its_rounds(sort.kind())) {
-            return Some(format!("`{sort}` never took effect in {} faults", tally.begun));
+        if let Some(variant) =
+            self.never_fired().into_iter().find(|variant| self.ran_enough_faults(variant.kind()))
+        {
+            return Some(format!("`{variant}` never took effect in {} faults", stats.begun));
         }
-        if tally.cycles == 0 {
+        if stats.cycles == 0 {
             return Some("no cycle was checked".into());
         }
-        if tally.idle_cycles * 10 > tally.cycles {
-            let (idle, cycles) = (tally.idle_cycles, tally.cycles);
+        if stats.idle_cycles * 10 > stats.cycles {
+            let (idle, cycles) = (stats.idle_cycles, stats.cycles);
             return Some(format!(
                 "{idle} of {cycles} cycles acknowledged fewer than {ACKNOWLEDGED_MIN} operations"
             ));
         }
-        self.is_unsure()
+        self.too_many_inconclusive_checks()
     }
 
     /// A message if too many checks were inconclusive.
-    pub(crate) fn is_unsure(&self) -> Option<String> {
-        let checks = &self.tally.checks;
+    pub(crate) fn too_many_inconclusive_checks(&self) -> Option<String> {
+        let checks = &self.stats.checks;
         checks.too_many_unknown().then(|| {
             let (unknown, checks) = (checks.unknown(), checks.all());
             format!("{unknown} of {checks} checks were inconclusive, more than one in a thousand of a kind")
@@ -106,32 +108,33 @@ impl Report {
     }
 
     /// The applicable variants that never took effect.
-    fn never_fired(&self) -> Vec<Sort> {
-        let mut sorts = Sort::of(&self.asked, self.nodes);
-        sorts.retain(|sort| self.tally.fired_by(*sort) == 0);
-        sorts
+    fn never_fired(&self) -> Vec<FaultVariant> {
+        let mut variants = FaultVariant::of(&self.fault_kinds, self.nodes);
+        variants.retain(|variant| self.stats.count_of_variant(*variant) == 0);
+        variants
     }
 
-    /// Whether enough faults ran to expect every variant of this kind. Slips cannot miss, so one round is enough for them.
-    fn had_its_rounds(&self, kind: Kind) -> bool {
-        let slips = self.tally.fired_of(Kind::Operator);
-        if kind == Kind::Operator {
-            return slips >= Slip::ALL.len() as u64;
+    /// Whether enough faults ran to expect every variant of this kind. Mistakes cannot miss, so one round is enough for them.
+    fn ran_enough_faults(&self, kind: FaultKind) -> bool {
+        let mistakes = self.stats.count_of_kind(FaultKind::Operator);
+        if kind == FaultKind::Operator {
+            return mistakes >= OperatorMistake::ALL.len() as u64;
         }
-        let sorts =
-            Sort::of(&self.asked, self.nodes).into_iter().filter(|sort| sort.kind() != Kind::Operator);
-        self.tally.begun >= slips + ROUNDS_ENOUGH * sorts.count() as u64
+        let variants = FaultVariant::of(&self.fault_kinds, self.nodes)
+            .into_iter()
+            .filter(|variant| variant.kind() != FaultKind::Operator);
+        self.stats.begun >= mistakes + FAULTS_PER_VARIANT_MIN * variants.count() as u64
     }
 
     /// Each applicable variant of a kind, and how often it took effect.
-    fn fired(&self, kind: Kind) -> Vec<(&'static str, u64)> {
-        let sorts = Sort::of(&[kind].into(), self.nodes).into_iter();
-        let sorts = sorts.filter(|_| self.asked.contains(&kind));
-        sorts.map(|sort| (sort.name().1, self.tally.fired_by(sort))).collect()
+    fn fired(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
+        let variants = FaultVariant::of(&[kind].into(), self.nodes).into_iter();
+        let variants = variants.filter(|_| self.fault_kinds.contains(&kind));
+        variants.map(|variant| (variant.name().1, self.stats.count_of_variant(variant))).collect()
     }
 
-    fn per_second(&self) -> u64 {
-        (self.tally.operations() as f64 / self.ran.as_secs_f64().max(0.001)).round() as u64
+    fn operations_per_second(&self) -> u64 {
+        (self.stats.operations() as f64 / self.ran.as_secs_f64().max(0.001)).round() as u64
     }
 
     pub(crate) fn json(&self) -> Value {
@@ -144,21 +147,21 @@ impl Report {
     }
 
     fn run_json(&self) -> Value {
-        let tally = &self.tally;
+        let stats = &self.stats;
         json!({
             "passed": self.passed(),
             "complete": self.complete,
-            "says_nothing": self.says_nothing(),
+            "says_nothing": self.why_inconclusive(),
             "seed": self.seed,
             "nodes": self.nodes,
             "clients": self.clients,
-            "faults": self.asked.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
-            "tables": self.is_large.then(|| tally.tables.json()),
-            "bootstrap": if self.line == Line::Join { "init" } else { "peers" },
-            "cluster_id": tally.cluster_id.map(|id| id.to_string()),
+            "faults": self.fault_kinds.iter().map(|kind| kind.json_name()).collect::<Vec<_>>(),
+            "tables": self.is_large.then(|| stats.tables.json()),
+            "bootstrap": if self.peer_flags == PeerFlags::Join { "init" } else { "peers" },
+            "cluster_id": stats.cluster_id.map(|id| id.to_string()),
             "seconds": self.ran.as_secs(),
-            "cycles": tally.cycles,
-            "idle_cycles": tally.idle_cycles,
+            "cycles": stats.cycles,
+            "idle_cycles": stats.idle_cycles,
             "history": self.history,
             "dir": self.kept,
             "tally": self.totals,
@@ -166,26 +169,26 @@ impl Report {
     }
 
     fn faults_json(&self) -> Value {
-        let (tally, datagrams) = (&self.tally, &self.datagrams);
-        let by_sort = |kind| {
-            let sorts = self.fired(kind).into_iter().map(|(name, count)| (name.to_owned(), json!(count)));
-            Value::from(sorts.collect::<Map<_, _>>())
+        let (stats, datagrams) = (&self.stats, &self.datagrams);
+        let by_variant = |kind| {
+            let variants = self.fired(kind).into_iter().map(|(name, count)| (name.to_owned(), json!(count)));
+            Value::from(variants.collect::<Map<_, _>>())
         };
         json!({
-            "faults_begun": tally.begun,
-            "never_fired": self.never_fired().into_iter().map(Sort::json_name).collect::<Vec<_>>(),
-            "kills": by_sort(Kind::Kill),
-            "processes_killed": tally.processes_killed,
-            "restarts": tally.restarts,
-            "pauses": by_sort(Kind::Stop),
-            "pause_max_ms": longest(&tally.pauses),
-            "partitions": by_sort(Kind::Partition),
-            "disk_full": by_sort(Kind::Disk),
-            "wiped": by_sort(Kind::Wipe),
-            "replaced": by_sort(Kind::Replace),
-            "slips": by_sort(Kind::Operator),
-            "damage": by_sort(Kind::Damage),
-            "refused_starts": tally.refused_starts,
+            "faults_begun": stats.begun,
+            "never_fired": self.never_fired().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
+            "kills": by_variant(FaultKind::Kill),
+            "processes_killed": stats.processes_killed,
+            "restarts": stats.restarts,
+            "pauses": by_variant(FaultKind::Stop),
+            "pause_max_ms": longest_ms(&stats.pauses),
+            "partitions": by_variant(FaultKind::Partition),
+            "disk_full": by_variant(FaultKind::Disk),
+            "wiped": by_variant(FaultKind::Wipe),
+            "replaced": by_variant(FaultKind::Replace),
+            "slips": by_variant(FaultKind::Operator),
+            "damage": by_variant(FaultKind::Damage),
+            "refused_starts": stats.refused_starts,
             "datagrams": {
                 "sent": datagrams.came,
                 "cut": datagrams.cut,
@@ -199,119 +202,119 @@ impl Report {
     }
 
     fn operations_json(&self) -> Value {
-        let tally = &self.tally;
+        let stats = &self.stats;
         json!({
-            "operations": tally.operations(),
-            "ops_per_s": self.per_second(),
-            "acknowledged": tally.acknowledged_writes,
-            "reads": tally.answered_reads,
-            "reads_unanswered": tally.unanswered_reads,
-            "unknown": tally.unknown,
-            "refused": tally.refused,
-            "unresolved": tally.unresolved,
-            "write_batches_min": tally.write_batches,
-            "span_transactions_min": tally.span_transactions,
-            "turn_commits_min": tally.turn_commits,
-            "failovers": tally.failovers.len(),
-            "failover_max_ms": longest(&tally.failovers),
-            "converged_max_ms": longest(&tally.converged),
-            "log_bytes_max": tally.log.bytes,
-            "log_bytes_bound": tally.log.bound,
-            "disk_bytes_max": tally.disk.bytes,
-            "disk_bytes_bound": tally.disk.bound,
-            "memory_bytes_max": tally.memory.bytes,
-            "memory_bytes_bound": tally.memory.bound,
+            "operations": stats.operations(),
+            "ops_per_s": self.operations_per_second(),
+            "acknowledged": stats.acknowledged_writes,
+            "reads": stats.answered_reads,
+            "reads_unanswered": stats.unanswered_reads,
+            "unknown": stats.unknown,
+            "refused": stats.refused,
+            "unresolved": stats.unresolved,
+            "write_batches_min": stats.write_batches,
+            "span_transactions_min": stats.span_transactions,
+            "turn_commits_min": stats.turn_commits,
+            "failovers": stats.failovers.len(),
+            "failover_max_ms": longest_ms(&stats.failovers),
+            "converged_max_ms": longest_ms(&stats.converged),
+            "log_bytes_max": stats.log.bytes,
+            "log_bytes_bound": stats.log.bound,
+            "disk_bytes_max": stats.disk.bytes,
+            "disk_bytes_bound": stats.disk.bound,
+            "memory_bytes_max": stats.memory.bytes,
+            "memory_bytes_bound": stats.memory.bound,
         })
     }
 
     fn findings_json(&self) -> Value {
-        let tally = &self.tally;
+        let stats = &self.stats;
         json!({
-            "lost": tally.found_of("lost"),
-            "doubled": tally.found_of("doubled"),
-            "stale": tally.found_of("stale read"),
-            "findings": tally.found,
-            "recipes": tally.recipes,
-            "checks": tally.checks.all(),
-            "checks_unknown": tally.checks.unknown(),
-            "read_again": tally.read_again,
-            "changed_later": tally.changed_later,
-            "audited": tally.audited,
-            "ledger_operations": tally.ledger_operations,
-            "directories_verified": tally.verified,
-            "problems": tally.words(),
+            "lost": stats.findings_of_kind("lost"),
+            "doubled": stats.findings_of_kind("doubled"),
+            "stale": stats.findings_of_kind("stale read"),
+            "findings": stats.found,
+            "recipes": stats.recipes,
+            "checks": stats.checks.all(),
+            "checks_unknown": stats.checks.unknown(),
+            "read_again": stats.read_again,
+            "changed_later": stats.changed_later,
+            "audited": stats.audited,
+            "ledger_operations": stats.ledger_operations,
+            "directories_verified": stats.verified,
+            "problems": stats.failure_messages(),
         })
     }
 
     fn write_faults(&self, text: &mut String) -> fmt::Result {
-        let tally = &self.tally;
-        for kind in &self.asked {
-            let sorts = self.fired(*kind).into_iter();
-            let sorts: Vec<String> =
-                sorts.map(|(name, count)| format!("{count} {}", name.replace('_', " "))).collect();
+        let stats = &self.stats;
+        for kind in &self.fault_kinds {
+            let variants = self.fired(*kind).into_iter();
+            let variants: Vec<String> =
+                variants.map(|(name, count)| format!("{count} {}", name.replace('_', " "))).collect();
             let kind_name = kind.to_string();
-            writeln!(text, "{kind_name:<12}{}: {}", tally.fired_of(*kind), sorts.join(", "))?;
+            writeln!(text, "{kind_name:<12}{}: {}", stats.count_of_kind(*kind), variants.join(", "))?;
         }
         if self.is_large {
-            write!(text, "{}", tally.tables)?;
+            write!(text, "{}", stats.tables)?;
         }
-        if !tally.recipes.is_empty() {
+        if !stats.recipes.is_empty() {
             let judged: Vec<String> =
-                tally.recipes.iter().map(|(name, count)| format!("{count} {name}")).collect();
+                stats.recipes.iter().map(|(name, count)| format!("{count} {name}")).collect();
             writeln!(text, "recipes     {}", judged.join(", "))?;
         }
         let Counts { came, cut, lost, doubled, held, .. } = self.datagrams;
-        if self.asked.contains(&Kind::Partition) {
+        if self.fault_kinds.contains(&FaultKind::Partition) {
             writeln!(
                 text,
                 "datagrams   {came}: {cut} cut off, {lost} lost, {doubled} doubled, {held} held back"
             )?;
         }
-        let (kills, restarts, refused) = (tally.processes_killed, tally.restarts, tally.refused_starts);
+        let (kills, restarts, refused) = (stats.processes_killed, stats.restarts, stats.refused_starts);
         writeln!(text, "processes   {kills} killed, {restarts} restarts, {refused} refused on a full disk")
     }
 
     fn write_figures(&self, text: &mut String) -> fmt::Result {
-        let tally = &self.tally;
-        let (cycles, operations, rate) = (tally.cycles, tally.operations(), self.per_second());
+        let stats = &self.stats;
+        let (cycles, operations, rate) = (stats.cycles, stats.operations(), self.operations_per_second());
         writeln!(text, "operations  {operations} in {} s and {cycles} cycles, {rate}/s", self.ran.as_secs())?;
-        let (acked, reads) = (tally.acknowledged_writes, tally.answered_reads);
-        let (unknown, refused, unanswered) = (tally.unknown, tally.refused, tally.unanswered_reads);
+        let (acked, reads) = (stats.acknowledged_writes, stats.answered_reads);
+        let (unknown, refused, unanswered) = (stats.unknown, stats.refused, stats.unanswered_reads);
         writeln!(
             text,
             "            {acked} writes acknowledged, {unknown} unknown, {refused} refused; {reads} reads, \
              {unanswered} more without an answer"
         )?;
         let most = |times: &[Duration]| {
-            longest(times).map_or("none was seen".into(), |millis| format!("at most {millis} ms"))
+            longest_ms(times).map_or("none was seen".into(), |millis| format!("at most {millis} ms"))
         };
-        let count = tally.failovers.len();
-        writeln!(text, "failovers   {count}, {} to the next acknowledged write", most(&tally.failovers))?;
-        writeln!(text, "pauses      {}", most(&tally.pauses))?;
-        writeln!(text, "healed      {} to equal replicas", most(&tally.converged))?;
-        let taken = |most: Most| {
+        let count = stats.failovers.len();
+        writeln!(text, "failovers   {count}, {} to the next acknowledged write", most(&stats.failovers))?;
+        writeln!(text, "pauses      {}", most(&stats.pauses))?;
+        writeln!(text, "healed      {} to equal replicas", most(&stats.converged))?;
+        let taken = |most: PeakUsage| {
             let mib = |bytes: u64| bytes as f64 / f64::from(1 << 20);
             format!("{:.1} of {:.1} MiB", mib(most.bytes), mib(most.bound))
         };
-        let (log, disk, memory) = (taken(tally.log), taken(tally.disk), taken(tally.memory));
+        let (log, disk, memory) = (taken(stats.log), taken(stats.disk), taken(stats.memory));
         writeln!(text, "a node      at most {log} of log, {disk} of disk, {memory} of memory")
     }
 
     fn write_findings(&self, text: &mut String) -> fmt::Result {
-        let tally = &self.tally;
-        let of = |kind| tally.found_of(kind);
+        let stats = &self.stats;
+        let of = |kind| stats.findings_of_kind(kind);
         let (lost, doubled, stale) = (of("lost"), of("doubled"), of("stale read"));
-        let others = tally.found.values().sum::<u64>() - lost - doubled - stale;
+        let others = stats.found.values().sum::<u64>() - lost - doubled - stale;
         writeln!(text, "checked     {lost} lost, {doubled} doubled, {stale} stale, {others} other findings")?;
-        let (checks, unknown, again) = (tally.checks.all(), tally.checks.unknown(), tally.read_again);
-        let (changed, verified) = (tally.changed_later, tally.verified);
+        let (checks, unknown, again) = (stats.checks.all(), stats.checks.unknown(), stats.read_again);
+        let (changed, verified) = (stats.changed_later, stats.verified);
         writeln!(
             text,
             "            {checks} checks, {unknown} inconclusive; {again} keys of earlier cycles read again, {changed} changed"
         )?;
-        let unresolved = tally.unresolved;
+        let unresolved = stats.unresolved;
         writeln!(text, "            {verified} logs verified offline, {unresolved} calls unresolved")?;
-        match tally.ledger_operations {
+        match stats.ledger_operations {
             Some(count) => writeln!(text, "            the whole ledger was checked, {count} operations"),
             None => writeln!(text, "            the whole ledger was not checked"),
         }
@@ -324,13 +327,13 @@ impl fmt::Display for Report {
         self.write_faults(&mut text)?;
         self.write_figures(&mut text)?;
         self.write_findings(&mut text)?;
-        for problem in self.tally.words() {
+        for problem in self.stats.failure_messages() {
             writeln!(text, "  {problem}")?;
         }
         if let Some(totals) = &self.totals {
             writeln!(text, "{totals}")?;
         }
-        match (self.passed(), self.says_nothing()) {
+        match (self.passed(), self.why_inconclusive()) {
             (true, _) => writeln!(text, "all is well (seed {})", self.seed),
             (false, Some(why)) => writeln!(text, "NOT PASSED: {why} (seed {})", self.seed),
             (false, None) => writeln!(text, "NOT PASSED (seed {})", self.seed),
@@ -345,7 +348,7 @@ impl fmt::Display for Report {
     }
 }
 
-fn longest(times: &[Duration]) -> Option<u64> {
+fn longest_ms(times: &[Duration]) -> Option<u64> {
     times.iter().max().map(|time| time.as_millis() as u64)
 }
 
@@ -356,33 +359,35 @@ mod tests {
     use super::*;
 
     /// A run that is well.
-    fn well() -> Report {
+    fn passing_report() -> Report {
         let fired =
-            [Sort::KillLeader, Sort::StopOne, Sort::Storm, Sort::FullOne].map(|sort| (sort, 1)).into();
-        let tally = Tally {
+            [FaultVariant::KillLeader, FaultVariant::StopOne, FaultVariant::Storm, FaultVariant::FullOne]
+                .map(|variant| (variant, 1))
+                .into();
+        let stats = RunStats {
             cycles: 20,
             fired,
             acknowledged_writes: 1_000,
             audited: 10,
             checks: Checks { answers: Budget { checks: 5_000, unknown: 0 }, ..Checks::default() },
-            ..Tally::default()
+            ..RunStats::default()
         };
-        let asked = [Kind::Kill, Kind::Stop, Kind::Partition, Kind::Disk].into();
-        Report { seed: 7, nodes: 3, asked, tally, complete: true, ..Report::default() }
+        let fault_kinds = [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition, FaultKind::Disk].into();
+        Report { seed: 7, nodes: 3, fault_kinds, stats, complete: true, ..Report::default() }
     }
 
     #[track_caller]
-    fn not_passed(change: impl FnOnce(&mut Report), words: &str) {
-        let mut report = well();
+    fn assert_fails(change: impl FnOnce(&mut Report), message: &str) {
+        let mut report = passing_report();
         change(&mut report);
         assert!(!report.passed() && report.json()["passed"] == false);
         let text = report.to_string();
-        assert!(text.contains("NOT PASSED") && text.contains(words), "{text}");
+        assert!(text.contains("NOT PASSED") && text.contains(message), "{text}");
     }
 
     #[test]
     fn a_run_that_is_well_passes() {
-        let report = well();
+        let report = passing_report();
         assert!(report.passed(), "{report}");
         let json = report.json();
         assert_eq!(
@@ -394,71 +399,72 @@ mod tests {
 
     #[test]
     fn what_is_wrong_does_not_pass() {
-        not_passed(|report| _ = report.tally.found.insert("lost", 1), "1 lost");
-        not_passed(|report| _ = report.tally.found.insert("torn read", 2), "2 other findings");
-        not_passed(|report| report.tally.problem("replicas differ".into()), "replicas differ");
-        not_passed(|report| report.tally.unresolved = 1, "1 calls unresolved");
-        not_passed(|report| report.tally.changed_later = 1, "1 changed");
-        not_passed(|report| report.complete = false, "");
+        assert_fails(|report| _ = report.stats.found.insert("lost", 1), "1 lost");
+        assert_fails(|report| _ = report.stats.found.insert("torn read", 2), "2 other findings");
+        assert_fails(|report| report.stats.add_problem("replicas differ".into()), "replicas differ");
+        assert_fails(|report| report.stats.unresolved = 1, "1 calls unresolved");
+        assert_fails(|report| report.stats.changed_later = 1, "1 changed");
+        assert_fails(|report| report.complete = false, "");
     }
 
     #[test]
     fn what_proves_nothing_does_not_pass() {
-        for (sort, kind) in [
-            (Sort::KillLeader, "kill"),
-            (Sort::StopOne, "stop"),
-            (Sort::Storm, "partition"),
-            (Sort::FullOne, "disk"),
+        for (variant, kind) in [
+            (FaultVariant::KillLeader, "kill"),
+            (FaultVariant::StopOne, "stop"),
+            (FaultVariant::Storm, "partition"),
+            (FaultVariant::FullOne, "disk"),
         ] {
-            let words = format!("no fault of the kind `{kind}` took effect");
-            not_passed(|report| _ = report.tally.fired.remove(&sort), &words);
+            let message = format!("no fault of the kind `{kind}` took effect");
+            assert_fails(|report| _ = report.stats.fired.remove(&variant), &message);
         }
-        not_passed(|report| report.tally.cycles = 0, "no cycle was checked");
-        not_passed(|report| report.tally.idle_cycles = 3, "3 of 20 cycles acknowledged fewer than 50");
-        not_passed(|report| report.tally.checks.answers.unknown = 6, "6 of 5000 checks were inconclusive");
+        assert_fails(|report| report.stats.cycles = 0, "no cycle was checked");
+        assert_fails(|report| report.stats.idle_cycles = 3, "3 of 20 cycles acknowledged fewer than 50");
+        assert_fails(|report| report.stats.checks.answers.unknown = 6, "6 of 5000 checks were inconclusive");
     }
 
     #[test]
     fn a_large_run_needs_tables_and_a_repair() {
-        not_passed(|report| report.is_large = true, "no node wrote a table");
-        let mut large = Report { is_large: true, ..well() };
-        large.tally.tables.add(1, None, [1; 5]);
-        not_passed(|report| *report = large.clone(), "the bulk keys were not both written and read");
-        (large.tally.tables.bulk_writes, large.tally.tables.bulk_reads) = (1, 1);
+        assert_fails(|report| report.is_large = true, "no node wrote a table");
+        let mut large = Report { is_large: true, ..passing_report() };
+        large.stats.tables.add(1, None, [1; 5]);
+        assert_fails(|report| *report = large.clone(), "the bulk keys were not both written and read");
+        (large.stats.tables.bulk_writes, large.stats.tables.bulk_reads) = (1, 1);
         assert!(large.passed() && large.json()["tables"]["written_min"] == 1, "{large}");
-        large.asked.insert(Kind::Damage);
-        (large.tally.tables.damaged, large.tally.tables.damage_found) = (2, 1);
-        not_passed(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
-        large.tally.fired.insert(Sort::DamageStopped, 1);
+        large.fault_kinds.insert(FaultKind::Damage);
+        (large.stats.tables.damaged, large.stats.tables.damage_found) = (2, 1);
+        assert_fails(|report| *report = large.clone(), "none of 2 damaged tables was found and repaired");
+        large.stats.fired.insert(FaultVariant::DamageStopped, 1);
         assert!(large.passed() && large.to_string().contains("2 damaged, 1 found"), "{large}");
     }
 
     #[test]
     fn a_sort_that_never_took_hold_is_missing_in_a_long_run() {
-        let all = Sort::of(&well().asked, 3);
+        let all = FaultVariant::of(&passing_report().fault_kinds, 3);
         for missing in &all {
-            let fired = all.iter().filter(|sort| *sort != missing).map(|sort| (*sort, 1)).collect();
-            let enough = ROUNDS_ENOUGH * all.len() as u64;
-            let tally = Tally { begun: enough, fired, ..well().tally };
-            let words = format!("`{missing}` never took effect in {enough} faults");
-            not_passed(|report| report.tally = tally.clone(), &words);
-            let short = Report { tally: Tally { begun: enough - 1, ..tally }, ..well() };
+            let fired =
+                all.iter().filter(|variant| *variant != missing).map(|variant| (*variant, 1)).collect();
+            let enough = FAULTS_PER_VARIANT_MIN * all.len() as u64;
+            let stats = RunStats { begun: enough, fired, ..passing_report().stats };
+            let message = format!("`{missing}` never took effect in {enough} faults");
+            assert_fails(|report| report.stats = stats.clone(), &message);
+            let short = Report { stats: RunStats { begun: enough - 1, ..stats }, ..passing_report() };
             assert!(short.passed(), "{missing} was not to be expected yet");
             assert_eq!(short.json()["never_fired"], json!([missing.to_string()]));
         }
-        assert_eq!(well().json()["kills"]["all"], 0, "told as well");
-        assert_eq!(well().json()["partitions"]["ring"], Value::Null, "three make no ring");
+        assert_eq!(passing_report().json()["kills"]["all"], 0, "told as well");
+        assert_eq!(passing_report().json()["partitions"]["ring"], Value::Null, "three make no ring");
     }
 
     #[test]
     fn slips_that_never_took_hold_are_missed() {
         let with = |report: &mut Report, count| {
-            report.asked.insert(Kind::Operator);
-            report.tally.fired.insert(Sort::Operator(Slip::Unmounted), count);
+            report.fault_kinds.insert(FaultKind::Operator);
+            report.stats.fired.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
         };
-        not_passed(|report| with(report, 0), "no fault of the kind `operator` took effect");
-        not_passed(|report| with(report, 10), "`operator init again` never took effect");
-        let mut short = well();
+        assert_fails(|report| with(report, 0), "no fault of the kind `operator` took effect");
+        assert_fails(|report| with(report, 10), "`operator init again` never took effect");
+        let mut short = passing_report();
         with(&mut short, 1);
         assert!(short.passed(), "{short}");
         assert_eq!(short.json()["faults"][4], "slip");
@@ -472,23 +478,26 @@ mod tests {
     #[test]
     fn what_is_wrong_with_the_whole_ledger_does_not_pass() {
         let verdict = Verdict { operations: 1_010, ..Verdict::default() };
-        let mut fine = well();
-        fine.tally.judge_ledger(&verdict);
+        let mut fine = passing_report();
+        fine.stats.record_ledger_verdict(&verdict);
         assert!(fine.passed(), "{fine}");
         let short = Verdict { operations: 1_009, ..verdict.clone() };
-        not_passed(|report| report.tally.judge_ledger(&short), "holds 1009 operations, 1010 were done");
+        assert_fails(
+            |report| report.stats.record_ledger_verdict(&short),
+            "holds 1009 operations, 1010 were done",
+        );
         let mut unknown = verdict.clone();
         unknown.checks.windows = Budget { checks: 9, unknown: 1 };
-        not_passed(|report| report.tally.judge_ledger(&unknown), "1 of 9 checks");
+        assert_fails(|report| report.stats.record_ledger_verdict(&unknown), "1 of 9 checks");
         let mut stale = verdict;
         stale.search.note(Found::StaleRead, || "at 7".into());
-        not_passed(|report| report.tally.judge_ledger(&stale), "the ledger: stale read: at 7");
-        not_passed(|report| report.tally.judge_ledger(&stale), "0 lost, 0 doubled, 1 stale");
+        assert_fails(|report| report.stats.record_ledger_verdict(&stale), "the ledger: stale read: at 7");
+        assert_fails(|report| report.stats.record_ledger_verdict(&stale), "0 lost, 0 doubled, 1 stale");
     }
 
     #[test]
     fn a_ledger_is_named_where_it_was_kept() {
-        let mut report = well();
+        let mut report = passing_report();
         assert!(report.json()["history"].is_null() && !report.to_string().contains("the ledger is"));
         report.history = Some("h.jsonl".into());
         assert!(

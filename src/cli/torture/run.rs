@@ -15,31 +15,31 @@ use raftmap::{Clerk, ConnectOptions};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::audit::{self, Auditor, CYCLES_OPEN};
-use super::bulk::{Bulk, Working};
-use super::catalogue::{Kind, Slip, Sort};
-use super::clients::{Client, Shared, Work, cycle_of};
-use super::cluster::nodes::{Line, Nodes};
-use super::faults::Faults;
-use super::invariants::Books;
+use super::audit::{self, Auditor, CYCLES_LIVE};
+use super::bulk::{BulkWriters, RunningBulkWriters};
+use super::catalogue::{FaultKind, FaultVariant, OperatorMistake};
+use super::clients::{Client, ClientCycleResult, SharedState, cycle_of};
+use super::cluster::nodes::{Nodes, PeerFlags};
+use super::faults::FaultInjector;
+use super::invariants::Observations;
 use super::ledger::{Ledger, LedgerThread};
 use super::network::Network;
-use super::operator::Stage;
-use super::plan::{Act, Plan};
+use super::operator::MistakeRunner;
+use super::plan::{FaultPlan, PlannedFault};
 use super::report::{ACKNOWLEDGED_MIN, Report};
-use super::settings::{SERVE, SERVE_LARGE, SETTLE_TIMEOUT};
-use super::stats::{Problem, Tally};
-use super::workloads::Recipes;
+use super::settings::{SERVE_ARGS, SERVE_ARGS_LARGE, SETTLE_TIMEOUT};
+use super::stats::{Problem, RunStats};
+use super::workloads::RecipeWorkloads;
 use crate::cli::exit::chain;
 
 /// How long the report waits for the killed nodes. A node that is blocked in disk I/O exits when that returns.
-const KILL_WAIT: Duration = Duration::from_secs(1);
+const KILL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A ledger with more operations is checked cycle by cycle, because each operation takes a few hundred bytes of memory.
-const AT_ONCE_MAX: u64 = 5_000_000;
+const SINGLE_CHECK_OPERATIONS_MAX: u64 = 5_000_000;
 
 /// The parameters of a run.
-pub(crate) struct Course {
+pub(crate) struct RunParameters {
     /// Where the nodes' directories are.
     pub(crate) dir: PathBuf,
     /// How long faults are injected under load.
@@ -52,9 +52,9 @@ pub(crate) struct Course {
 }
 
 /// A run in progress.
-pub(crate) struct Play {
-    course: Course,
-    shared: Arc<Shared>,
+pub(crate) struct TortureRun {
+    parameters: RunParameters,
+    shared: Arc<SharedState>,
     /// Taken when the run starts.
     ledger: Option<(Ledger, LedgerThread)>,
     report: Report,
@@ -67,33 +67,33 @@ pub(crate) struct Play {
 
 /// The state that carries over from cycle to cycle.
 struct Workload {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     clients: Vec<Client>,
     /// The clients for transactions, mirrors and locks.
-    builders: [Clerk; 2],
+    recipe_clerks: [Clerk; 2],
     auditor: Auditor,
     /// With `--large`, between cycles.
-    bulk: Option<Bulk>,
-    plan: Plan,
+    bulk: Option<BulkWriters>,
+    plan: FaultPlan,
 }
 
-impl Play {
+impl TortureRun {
     /// Starts the run's clock. `report` holds the requested parameters.
     pub(crate) fn new(
         report: Report,
-        course: Course,
+        parameters: RunParameters,
         ledger: (Ledger, LedgerThread),
         stop: watch::Receiver<Option<&'static str>>,
     ) -> Self {
-        let (shared, begun) = (Shared::new(), Instant::now());
-        Self { course, shared, ledger: Some(ledger), report, stop, begun, nodes: None, network: None }
+        let (shared, begun) = (SharedState::new(), Instant::now());
+        Self { parameters, shared, ledger: Some(ledger), report, stop, begun, nodes: None, network: None }
     }
 
     /// Executes the run. An error ends it and is recorded in the report.
     pub(crate) async fn run(&mut self) {
-        match self.phases().await {
+        match self.run_phases().await {
             Ok(()) => self.report.complete = true,
-            Err(problem) => self.report.tally.problem(problem),
+            Err(problem) => self.report.stats.add_problem(problem),
         }
     }
 
@@ -101,7 +101,7 @@ impl Play {
     pub(crate) async fn end(mut self) -> Report {
         self.shared.status_line.clear();
         if let Some(nodes) = &mut self.nodes {
-            let _killed_on_drop = tokio::time::timeout(KILL_WAIT, nodes.kill_all()).await;
+            let _killed_on_drop = tokio::time::timeout(KILL_TIMEOUT, nodes.kill_all()).await;
         }
         self.report.ran = self.begun.elapsed();
         if let Some(network) = &self.network {
@@ -110,56 +110,56 @@ impl Play {
         self.report
     }
 
-    async fn phases(&mut self) -> Result<(), Problem> {
+    async fn run_phases(&mut self) -> Result<(), Problem> {
         let cannot = |error: &dyn std::error::Error| format!("cannot start: {}", chain(error));
         let (seed, status_line) = (self.report.seed, self.shared.status_line);
         let (ledger, ledger_thread) = self.ledger.take().unwrap_or_default();
         status_line.show(&format!("starting {} nodes", self.report.nodes));
-        let nodes = Nodes::new(&self.course.dir, self.report.nodes).map_err(|error| cannot(&error))?;
+        let nodes = Nodes::new(&self.parameters.dir, self.report.nodes).map_err(|error| cannot(&error))?;
         let nodes = self.nodes.insert(match self.report.is_large {
-            true => nodes.with_settings(&SERVE_LARGE).on_machines(seed),
-            false => nodes.with_settings(&SERVE),
+            true => nodes.with_settings(&SERVE_ARGS_LARGE).with_memory_limits(seed),
+            false => nodes.with_settings(&SERVE_ARGS),
         });
-        let network = match self.report.asked.contains(&Kind::Partition) {
+        let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
             true => Network::between(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => Network::direct(),
         };
         let leader = bootstrap(nodes, &mut self.report, SETTLE_TIMEOUT).await?;
         self.shared
-            .print_event(&format!("node {leader} leads; seed {seed}, in {}", self.course.dir.display()));
-        let plan = match self.course.kill_every {
-            Some(every) => Plan::of_kills(seed, nodes.ids(), every),
-            None => Plan::new(seed, nodes.ids(), &self.report.asked),
+            .print_event(&format!("node {leader} leads; seed {seed}, in {}", self.parameters.dir.display()));
+        let plan = match self.parameters.kill_every {
+            Some(every) => FaultPlan::periodic_kills(seed, nodes.ids(), every),
+            None => FaultPlan::new(seed, nodes.ids(), &self.report.fault_kinds),
         };
         let shared = self.shared.clone();
         let addresses = network.addresses(nodes);
         self.network = Some(network);
         let mut workload =
-            workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
+            build_workload(&self.report, plan, shared, &addresses, ledger).map_err(|error| cannot(&error))?;
         if self.report.is_large {
             status_line.show("making the map outgrow the nodes' memory");
             let clerk =
                 Clerk::connect(&addresses, &ConnectOptions::default()).map_err(|error| cannot(&error))?;
-            workload.bulk = Some(Bulk::load(&clerk, seed, &self.shared).await?);
-            self.report.tally.tables.look(nodes).await;
+            workload.bulk = Some(BulkWriters::load(&clerk, seed, &self.shared).await?);
+            self.report.stats.tables.sample_counters(nodes).await;
         }
-        let ended = self.cycles(workload).await;
+        let ended = self.run_cycles(workload).await;
         status_line.show("checking");
         let written = finish(ledger_thread).await;
-        self.report.tally.audited = self.shared.audited.load(Ordering::Relaxed);
-        self.verify().await;
+        self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
+        self.verify_directories().await;
         self.check_ledger().await;
         ended.and(written)
     }
 
     /// Runs cycles until the time is up or a stop is requested.
-    async fn cycles(&mut self, mut workload: Workload) -> Result<(), Problem> {
-        let (begun, mut left) = (Instant::now(), self.course.load);
+    async fn run_cycles(&mut self, mut workload: Workload) -> Result<(), Problem> {
+        let (begun, mut left) = (Instant::now(), self.parameters.load);
         for cycle in 1.. {
-            let (acts, length) = workload.plan.cycle(left);
-            self.cycle(&mut workload, cycle, acts, length, left).await?;
-            left = match self.course.kill_every.is_some() || workload.plan.has_only_slips() {
-                true => self.course.load.saturating_sub(begun.elapsed()),
+            let (planned_faults, length) = workload.plan.cycle(left);
+            self.run_cycle(&mut workload, cycle, planned_faults, length, left).await?;
+            left = match self.parameters.kill_every.is_some() || workload.plan.has_only_mistakes() {
+                true => self.parameters.load.saturating_sub(begun.elapsed()),
                 false => left.saturating_sub(length),
             };
             if let Some(why) = *self.stop.borrow() {
@@ -168,7 +168,7 @@ impl Play {
             if left.is_zero() {
                 break;
             }
-            workload.auditor.sweep().await?;
+            workload.auditor.delete_old_cycles().await?;
         }
         let closing: Vec<_> =
             workload.clients.into_iter().map(|client| tokio::spawn(client.close())).collect();
@@ -180,19 +180,20 @@ impl Play {
 
     /// One cycle: faults under load, healing, and checks. A failure does not skip the other checks, because a majority may still
     /// be healthy and the clients' history is still worth checking.
-    async fn cycle(
+    async fn run_cycle(
         &mut self,
         workload: &mut Workload,
         cycle: u64,
-        acts: Vec<Act>,
+        planned_faults: Vec<PlannedFault>,
         length: Duration,
         left: Duration,
     ) -> Result<(), Problem> {
-        let (status_line, shared, load) = (self.shared.status_line, self.shared.clone(), self.course.load);
+        let (status_line, shared, load) =
+            (self.shared.status_line, self.shared.clone(), self.parameters.load);
         let working = workload.begin(cycle, SETTLE_TIMEOUT);
-        let bulk = workload.bulk.take().map(Bulk::work);
-        let (begun, ends) = (Instant::now(), self.course.kill_every.is_some());
-        let recipes = Recipes::new(&workload.builders, cycle, shared.clone(), SETTLE_TIMEOUT);
+        let bulk = workload.bulk.take().map(BulkWriters::work);
+        let (begun, ends) = (Instant::now(), self.parameters.kill_every.is_some());
+        let recipes = RecipeWorkloads::new(&workload.recipe_clerks, cycle, shared.clone(), SETTLE_TIMEOUT);
         let recipes = (!ends).then(|| tokio::spawn(recipes.work(self.report.seed ^ cycle)));
         let stopping = async {
             tokio::time::sleep(length).await;
@@ -203,131 +204,138 @@ impl Play {
             std::future::pending().await
         };
         let healed = tokio::select! {
-            healed = self.strike_and_heal(workload.plan.slips(), acts, length) => healed,
+            healed = self.inject_and_heal(workload.plan.next_mistakes(), planned_faults, length) => healed,
             never = shared.show_throughput(load.saturating_sub(left), load) => never,
             never = stopping => never,
         };
         shared.stop();
         let since = Instant::now();
         status_line.show("healed; resolving unknown outcomes and checking");
-        let tally = &mut self.report.tally;
-        tally.load += begun.elapsed().min(length);
-        let healed = tally.went_well(healed);
+        let stats = &mut self.report.stats;
+        stats.load += begun.elapsed().min(length);
+        let healed = stats.record_result(healed);
         let history = workload.collect(working).await?;
-        let books = self.judge_books(recipes).await;
-        let built = self.report.tally.went_well(books);
-        let bulk = self.judge_bulk(bulk).await.map(|bulk| workload.bulk = bulk);
-        let built = self.report.tally.went_well(bulk) && built;
-        let acknowledged = self.count(&history);
-        let (rested, verdict) = self.judge(&mut workload.auditor, history, since).await?;
-        self.shared.print_event(&format!("cycle {cycle}: {acknowledged} operations, {}", words(&verdict)));
-        match healed && built && rested && verdict.is_clean() {
+        let observations = self.check_observations(recipes).await;
+        let built = self.report.stats.record_result(observations);
+        let bulk = self.check_bulk(bulk).await.map(|bulk| workload.bulk = bulk);
+        let built = self.report.stats.record_result(bulk) && built;
+        let acknowledged = self.count_cycle_operations(&history);
+        let (settled, verdict) = self.audit_cycle(&mut workload.auditor, history, since).await?;
+        self.shared
+            .print_event(&format!("cycle {cycle}: {acknowledged} operations, {}", verdict_text(&verdict)));
+        match healed && built && settled && verdict.is_clean() {
             true => Ok(()),
             false => Err(format!("cycle {cycle} failed its checks")),
         }
     }
 
-    /// Plays the slips and then the acts, until they are done or a stop is requested, and heals all faults.
-    async fn strike_and_heal(
+    /// Plays the mistakes and then the faults, until they are done or a stop is requested, and heals all faults.
+    async fn inject_and_heal(
         &mut self,
-        slips: Vec<(Slip, Vec<u64>)>,
-        acts: Vec<Act>,
+        mistakes: Vec<(OperatorMistake, Vec<u64>)>,
+        planned_faults: Vec<PlannedFault>,
         length: Duration,
     ) -> Result<(), Problem> {
-        let line = self.report.line;
-        let (nodes, network, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
-        for (slip, order) in slips.into_iter().take_while(|_| self.stop.borrow().is_none()) {
+        let peer_flags = self.report.peer_flags;
+        let (nodes, network, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
+        for (mistake, order) in mistakes.into_iter().take_while(|_| self.stop.borrow().is_none()) {
             // A machine may have been replaced since the command lines were written.
-            nodes.ids().into_iter().for_each(|id| network.tell(nodes, id));
-            let played =
-                Stage::new(nodes, &self.shared, tally, line, SETTLE_TIMEOUT).play(slip, &order).await;
-            played.map_err(|problem| format!("{}: {problem}", Sort::Operator(slip)))?;
+            nodes.ids().into_iter().for_each(|id| network.set_addresses_of(nodes, id));
+            let played = MistakeRunner::new(nodes, &self.shared, stats, peer_flags, SETTLE_TIMEOUT)
+                .play(mistake, &order)
+                .await;
+            played.map_err(|problem| format!("{}: {problem}", FaultVariant::Operator(mistake)))?;
         }
-        let mut faults = Faults::new(nodes, network, &self.shared, tally);
-        let struck = faults.run(acts, length, &mut self.stop).await;
+        let mut faults = FaultInjector::new(nodes, network, &self.shared, stats);
+        let struck = faults.run(planned_faults, length, &mut self.stop).await;
         struck.and(faults.heal().await)
     }
 
-    async fn judge_books(
+    async fn check_observations(
         &mut self,
-        recipes: Option<JoinHandle<Result<Books, Problem>>>,
+        recipes: Option<JoinHandle<Result<Observations, Problem>>>,
     ) -> Result<(), Problem> {
         let Some(recipes) = recipes else { return Ok(()) };
-        let books = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
-        for (name, size) in books.sizes() {
-            *self.report.tally.recipes.entry(name).or_default() += size;
+        let observations = recipes.await.map_err(|error| format!("a client ended early: {error}"))??;
+        for (name, size) in observations.sizes() {
+            *self.report.stats.recipes.entry(name).or_default() += size;
         }
-        books.judge()
+        observations.check()
     }
 
-    async fn judge_bulk(&mut self, working: Option<Working>) -> Result<Option<Bulk>, Problem> {
+    async fn check_bulk(
+        &mut self,
+        working: Option<RunningBulkWriters>,
+    ) -> Result<Option<BulkWriters>, Problem> {
         let Some(working) = working else { return Ok(None) };
         let mut bulk = working.end().await?;
-        bulk.audit(&mut self.report.tally.tables).await?;
+        bulk.audit(&mut self.report.stats.tables).await?;
         Ok(Some(bulk))
     }
 
     /// Counts a cycle's operations, and returns how many were acknowledged.
-    fn count(&mut self, history: &History) -> u64 {
-        let tally = &mut self.report.tally;
-        let before = tally.acknowledged();
-        tally.count(history);
-        tally.unresolved = self.shared.unresolved.load(Ordering::Relaxed);
-        let acknowledged = tally.acknowledged() - before;
-        tally.idle_cycles += u64::from(acknowledged < ACKNOWLEDGED_MIN);
+    fn count_cycle_operations(&mut self, history: &History) -> u64 {
+        let stats = &mut self.report.stats;
+        let before = stats.acknowledged();
+        stats.count_operations(history);
+        stats.unresolved = self.shared.unresolved.load(Ordering::Relaxed);
+        let acknowledged = stats.acknowledged() - before;
+        stats.idle_cycles += u64::from(acknowledged < ACKNOWLEDGED_MIN);
         acknowledged
     }
 
     /// Checks the healed cluster and its resource bounds. Returns whether it settled, and the verdict on the clients' history.
-    async fn judge(
+    async fn audit_cycle(
         &mut self,
         auditor: &mut Auditor,
         history: History,
         since: Instant,
     ) -> Result<(bool, Verdict), Problem> {
-        let (nodes, _, tally) = running(&mut self.nodes, &mut self.network, &mut self.report)?;
-        let rested = audit::come_to_rest(nodes, SETTLE_TIMEOUT, tally).await;
-        let rested = tally.went_well(rested);
-        if rested {
-            tally.converged.push(since.elapsed());
+        let (nodes, _, stats) = split_borrows(&mut self.nodes, &mut self.network, &mut self.report)?;
+        let settled = audit::wait_until_settled(nodes, SETTLE_TIMEOUT, stats).await;
+        let settled = stats.record_result(settled);
+        if settled {
+            stats.converged.push(since.elapsed());
         }
-        let verdict = auditor.audit(history, tally).await?;
-        tally.judge(&verdict);
-        audit::within_bounds(nodes, auditor.map_bytes(), SETTLE_TIMEOUT, tally).await?;
-        tally.write_batches = tally.write_batches.max(nodes.counted("node_write_batches").await);
-        tally.span_transactions = tally.span_transactions.max(nodes.counted("node_span_transactions").await);
-        tally.turn_commits = tally.turn_commits.max(nodes.counted("node_turn_commits").await);
-        if nodes.are_small() {
-            let with_tables = tally.tables.look(nodes).await;
-            tally.tables.mixed_cycles += u64::from(rested && (1..nodes.running()).contains(&with_tables));
+        let verdict = auditor.audit(history, stats).await?;
+        stats.record_verdict(&verdict);
+        audit::check_resource_bounds(nodes, auditor.map_bytes(), SETTLE_TIMEOUT, stats).await?;
+        stats.write_batches = stats.write_batches.max(nodes.counter_sum("node_write_batches").await);
+        stats.span_transactions =
+            stats.span_transactions.max(nodes.counter_sum("node_span_transactions").await);
+        stats.turn_commits = stats.turn_commits.max(nodes.counter_sum("node_turn_commits").await);
+        if nodes.have_memory_limits() {
+            let with_tables = stats.tables.sample_counters(nodes).await;
+            stats.tables.mixed_cycles +=
+                u64::from(settled && (1..nodes.running_count()).contains(&with_tables));
         }
-        tally.cycles += 1;
-        Ok((rested, verdict))
+        stats.cycles += 1;
+        Ok((settled, verdict))
     }
 
     /// Rechecks the whole run from its ledger: consistency across cycles, and that no operation is missing.
     async fn check_ledger(&mut self) {
-        let Some(path) = self.course.ledger.clone() else { return };
-        let tally = &mut self.report.tally;
-        let at_once = tally.operations() <= AT_ONCE_MAX;
+        let Some(path) = self.parameters.ledger.clone() else { return };
+        let stats = &mut self.report.stats;
+        let at_once = stats.operations() <= SINGLE_CHECK_OPERATIONS_MAX;
         match tokio::task::spawn_blocking(move || check(&path, at_once)).await {
-            Ok(Ok(verdict)) => tally.judge_ledger(&verdict),
-            Ok(Err(problem)) => tally.problem(problem),
-            Err(error) => tally.problem(format!("the check of the ledger ended early: {error}")),
+            Ok(Ok(verdict)) => stats.record_ledger_verdict(&verdict),
+            Ok(Err(problem)) => stats.add_problem(problem),
+            Err(error) => stats.add_problem(format!("the check of the ledger ended early: {error}")),
         }
     }
 
     /// Kills all nodes and verifies their data directories offline.
-    async fn verify(&mut self) {
+    async fn verify_directories(&mut self) {
         let Some(nodes) = &mut self.nodes else { return };
         nodes.kill_all().await;
         for id in nodes.ids() {
             let dir = nodes.directory(id);
             let looked = tokio::task::spawn_blocking(move || raftmap::storage::verify(OsFs, &dir, |_| {}));
             match looked.await.map_err(|error| error.to_string()) {
-                Ok(Ok(_)) => self.report.tally.verified += 1,
-                Ok(Err(error)) => self.report.tally.problem(format!("node {id}: {}", chain(&error))),
-                Err(error) => self.report.tally.problem(format!("node {id}: cannot verify: {error}")),
+                Ok(Ok(_)) => self.report.stats.verified += 1,
+                Ok(Err(error)) => self.report.stats.add_problem(format!("node {id}: {}", chain(&error))),
+                Err(error) => self.report.stats.add_problem(format!("node {id}: cannot verify: {error}")),
             }
         }
     }
@@ -335,19 +343,19 @@ impl Play {
 
 /// Starts all nodes with the run's command line, and returns the leader's id.
 async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> Result<u64, Problem> {
-    nodes.set_line(&nodes.ids(), report.line);
+    nodes.set_peer_flags(&nodes.ids(), report.peer_flags);
     for id in nodes.ids() {
         nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
     }
-    if report.line == Line::Join
+    if report.peer_flags == PeerFlags::Join
         && let Err(error) = nodes.init(limit).await
     {
         return Err(nodes
-            .ended_by_itself()
-            .map_or_else(|| format!("init: {}", chain(&error)), |ended| ended.words));
+            .take_unexpected_exit()
+            .map_or_else(|| format!("init: {}", chain(&error)), |ended| ended.message));
     }
-    let leader = audit::one_leader(nodes, limit).await?;
-    audit::one_cluster(nodes, &[], &mut report.tally).await?;
+    let leader = audit::wait_for_leader(nodes, limit).await?;
+    audit::check_one_cluster_id(nodes, &[], &mut report.stats).await?;
     Ok(leader)
 }
 
@@ -358,52 +366,52 @@ fn check(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
     let part = |key: &[u8]| if at_once { 0 } else { cycle_of(key) };
     let mut verdict = Verdict::default();
-    lines::read_parts(file, part, CYCLES_OPEN, |history| verdict += raftmap::check::check(&history))
+    lines::read_parts(file, part, CYCLES_LIVE, |history| verdict += raftmap::check::check(&history))
         .map_err(|error| cannot(&error))?;
     Ok(verdict)
 }
 
-fn words(verdict: &Verdict) -> &'static str {
+fn verdict_text(verdict: &Verdict) -> &'static str {
     if verdict.is_clean() { "nothing is wrong" } else { "SOMETHING IS WRONG" }
 }
 
 /// Borrows the parts of a run that a cycle needs, separately.
-fn running<'a>(
+fn running_count<'a>(
     nodes: &'a mut Option<Nodes>,
     network: &'a mut Option<Network>,
     report: &'a mut Report,
-) -> Result<(&'a mut Nodes, &'a mut Network, &'a mut Tally), Problem> {
+) -> Result<(&'a mut Nodes, &'a mut Network, &'a mut RunStats), Problem> {
     match (nodes, network) {
-        (Some(nodes), Some(network)) => Ok((nodes, network, &mut report.tally)),
+        (Some(nodes), Some(network)) => Ok((nodes, network, &mut report.stats)),
         _ => Err("the nodes are not running".into()),
     }
 }
 
 impl Workload {
     /// Starts all clients on the cycle's keys.
-    fn begin(&mut self, cycle: u64, patience: Duration) -> Vec<JoinHandle<Work>> {
+    fn begin(&mut self, cycle: u64, timeout: Duration) -> Vec<JoinHandle<ClientCycleResult>> {
         self.shared.begin();
-        self.clients.drain(..).map(|client| tokio::spawn(client.work(cycle, patience))).collect()
+        self.clients.drain(..).map(|client| tokio::spawn(client.work(cycle, timeout))).collect()
     }
 
     /// Joins the clients, which have been told to stop, and merges their histories.
-    async fn collect(&mut self, working: Vec<JoinHandle<Work>>) -> Result<History, Problem> {
+    async fn collect(&mut self, working: Vec<JoinHandle<ClientCycleResult>>) -> Result<History, Problem> {
         let mut history = History::default();
         for work in working {
-            let Work { client, history: done, written } =
+            let ClientCycleResult { client, history: done, written } =
                 work.await.map_err(|error| format!("a client ended early: {error}"))?;
             self.clients.push(client);
             history.extend(done);
-            written.map_err(audit::ledger)?;
+            written.map_err(audit::ledger_problem)?;
         }
         Ok(history)
     }
 }
 
-fn workload(
+fn build_workload(
     report: &Report,
-    plan: Plan,
-    shared: Arc<Shared>,
+    plan: FaultPlan,
+    shared: Arc<SharedState>,
     addresses: &[SocketAddr],
     ledger: Ledger,
 ) -> Result<Workload, raftmap::ConnectError> {
@@ -418,7 +426,7 @@ fn workload(
     };
     let clients = (1..=count).map(client).collect::<Result<_, raftmap::ConnectError>>()?;
     let auditor = Auditor::new(count + 1, clerk()?, shared.clone(), ledger.clone());
-    Ok(Workload { shared, clients, builders: [clerk()?, clerk()?], auditor, bulk: None, plan })
+    Ok(Workload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 
 async fn finish(thread: LedgerThread) -> Result<(), Problem> {

@@ -10,11 +10,11 @@ use raftmap::storage::segment_bytes;
 pub(crate) const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Extra `serve` arguments for every node.
-pub(crate) const SERVE: [&str; 6] =
+pub(crate) const SERVE_ARGS: [&str; 6] =
     ["--max-raft-state", "256KiB", "--limit-value", "16KiB", "--disk-quota", "64MiB"];
 
 /// The same with `--large`. The quota of the map follows the disk, and a scrub passes several times in a cycle.
-pub(crate) const SERVE_LARGE: [&str; 8] = [
+pub(crate) const SERVE_ARGS_LARGE: [&str; 8] = [
     "--max-raft-state",
     "256KiB",
     "--limit-value",
@@ -26,19 +26,19 @@ pub(crate) const SERVE_LARGE: [&str; 8] = [
 ];
 /// With `--large`: the memories of nodes whose map moves to tables at 3 to 6 MiB, and of one that keeps it in memory.
 pub(crate) const MEMORY_SMALL: [u64; 5] = [16 << 20, 20 << 20, 24 << 20, 28 << 20, 32 << 20];
-pub(crate) const MEMORY_ROOMY: u64 = 256 << 20;
+pub(crate) const MEMORY_LARGE: u64 = 256 << 20;
 /// The [bulk](super::bulk) has 12 MiB at first, and up to a quarter less once its deletes and puts balance.
 pub(crate) const BULK_KEYS: u64 = 6_000;
 pub(crate) const BULK_VALUE_MAX: u64 = 4 << 10;
 
-/// The values in [`SERVE`], in bytes.
+/// The values in [`SERVE_ARGS`], in bytes.
 const MAX_RAFT_STATE: u64 = 256 << 10;
 const VALUE_MAX: u64 = 16 << 10;
 pub(crate) const DISK_QUOTA: u64 = 64 << 20;
 pub(crate) const DISK_QUOTA_LARGE: u64 = 256 << 20;
 
 /// The file that uses up the quota of a node's data directory.
-pub(crate) const BALLAST: &str = "ballast";
+pub(crate) const BALLAST_FILE: &str = "ballast";
 /// The exit code of a node that starts on a full disk.
 pub(crate) const NO_SPACE_EXIT: i32 = 5;
 
@@ -48,18 +48,18 @@ const ENTRY_MAX: u64 = VALUE_MAX + 4_096;
 pub(crate) const LOG_MAX: u64 = 2 * MAX_RAFT_STATE + ENTRY_MAX;
 /// Segments allowed beyond twice `--max-raft-state`. A snapshot is due at four, as only whole segments are deleted. The other
 /// four: the active one, a spare, a spare from before a restart, and one being created.
-const MORE_SEGMENTS: u64 = 4 + 4;
+const EXTRA_SEGMENTS: u64 = 4 + 4;
 /// Snapshots on disk: the current one, the previous one, and one being written or received.
 const SNAPSHOTS: u64 = 3;
 /// Snapshot bytes beyond what the audit reads after a cycle: sessions, and values that were temporarily large.
-const MORE_MAP: u64 = 128 << 10;
+const EXTRA_SNAPSHOT_BYTES: u64 = 128 << 10;
 /// Snapshot overhead per key-value pair.
 pub(crate) const PAIR_BYTES: u64 = 64;
 
 /// The bound on a data directory without ballast, if the keys and values of all retained cycles never exceeded `map_bytes`.
 pub(crate) fn disk_max(map_bytes: u64) -> u64 {
     let segment = segment_bytes(Some(MAX_RAFT_STATE), ENTRY_MAX as u32);
-    2 * MAX_RAFT_STATE + MORE_SEGMENTS * segment + SNAPSHOTS * (map_bytes + MORE_MAP)
+    2 * MAX_RAFT_STATE + EXTRA_SEGMENTS * segment + SNAPSHOTS * (map_bytes + EXTRA_SNAPSHOT_BYTES)
 }
 
 /// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
@@ -75,13 +75,19 @@ mod tests {
 
     #[test]
     fn bounds_are_of_what_the_nodes_are_told() {
-        let told = |name: &str| {
-            let at = SERVE.iter().position(|argument| *argument == name).expect(name);
-            size::parse(SERVE[at + 1]).expect(name)
+        let argument_bytes = |name: &str| {
+            let at = SERVE_ARGS.iter().position(|argument| *argument == name).expect(name);
+            size::parse(SERVE_ARGS[at + 1]).expect(name)
         };
-        assert_eq!(told("--max-raft-state"), MAX_RAFT_STATE);
-        assert_eq!((told("--limit-value"), told("--disk-quota")), (VALUE_MAX, DISK_QUOTA));
-        assert_eq!((&SERVE_LARGE[..5], size::parse(SERVE_LARGE[5])), (&SERVE[..5], Ok(DISK_QUOTA_LARGE)));
+        assert_eq!(argument_bytes("--max-raft-state"), MAX_RAFT_STATE);
+        assert_eq!(
+            (argument_bytes("--limit-value"), argument_bytes("--disk-quota")),
+            (VALUE_MAX, DISK_QUOTA)
+        );
+        assert_eq!(
+            (&SERVE_ARGS_LARGE[..5], size::parse(SERVE_ARGS_LARGE[5])),
+            (&SERVE_ARGS[..5], Ok(DISK_QUOTA_LARGE))
+        );
     }
 
     #[test]

@@ -6,8 +6,8 @@ use std::time::Duration;
 use raftmap::ClusterUuid;
 use raftmap::check::{Checks, History, Operation, Outcome, Verdict};
 
-use super::catalogue::{Kind, Sort};
-use super::large::TableUse;
+use super::catalogue::{FaultKind, FaultVariant};
+use super::large::TableStats;
 
 /// The most problem messages that are kept, and the most finding messages.
 const PROBLEMS_MAX: usize = 50;
@@ -17,7 +17,7 @@ pub(crate) type Problem = String;
 
 /// A SIGKILL of the leader while no other fault was active. Times are nanoseconds since the start of the run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Fall {
+pub(crate) struct LeaderKill {
     /// Just before the signal was sent.
     pub(crate) before: u64,
     /// When the process had exited.
@@ -27,7 +27,7 @@ pub(crate) struct Fall {
 }
 
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Tally {
+pub(crate) struct RunStats {
     /// Completed cycles of faults, healing and checks.
     pub(crate) cycles: u64,
     /// Cycles with too few acknowledged operations to check.
@@ -38,7 +38,7 @@ pub(crate) struct Tally {
     pub(crate) begun: u64,
     /// Faults that took effect, by variant: all intended nodes were hit, a leader fault hit a leader, nodes noticed their full
     /// disks, datagrams were affected, or a node died during recovery.
-    pub(crate) fired: BTreeMap<Sort, u64>,
+    pub(crate) fired: BTreeMap<FaultVariant, u64>,
     pub(crate) processes_killed: u64,
     pub(crate) leaders_killed: u64,
     pub(crate) restarts: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Tally {
     /// How long processes were paused.
     pub(crate) pauses: Vec<Duration>,
     /// The leader kills of this cycle.
-    pub(crate) falls: Vec<Fall>,
+    pub(crate) leader_kills: Vec<LeaderKill>,
     /// Times from a leader kill, with no other fault active, to the next acknowledged write.
     pub(crate) failovers: Vec<Duration>,
     /// Whether all replicas were equal at the last comparison, if there was one.
@@ -70,7 +70,7 @@ pub(crate) struct Tally {
     pub(crate) span_transactions: u64,
     pub(crate) turn_commits: u64,
     /// All zero without `--large`.
-    pub(crate) tables: TableUse,
+    pub(crate) tables: TableStats,
     /// How many transactions, views, watch events, locks and expiries were checked, by name.
     pub(crate) recipes: BTreeMap<&'static str, u64>,
     /// Summed over all histories.
@@ -86,9 +86,9 @@ pub(crate) struct Tally {
     /// Directories that were verified offline.
     pub(crate) verified: u64,
     /// Peak bytes of a node's log after its latest snapshot, of its data directory, and of its memory.
-    pub(crate) log: Most,
-    pub(crate) disk: Most,
-    pub(crate) memory: Most,
+    pub(crate) log: PeakUsage,
+    pub(crate) disk: PeakUsage,
+    pub(crate) memory: PeakUsage,
     /// The first findings of the checkers.
     pub(crate) examples: Vec<String>,
     /// The first other problems.
@@ -97,45 +97,45 @@ pub(crate) struct Tally {
 
 /// The peak usage seen on any node, and its bound.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Most {
+pub(crate) struct PeakUsage {
     pub(crate) bytes: u64,
     pub(crate) bound: u64,
 }
 
-impl Most {
+impl PeakUsage {
     /// Records a measurement, and returns whether it is within the bound.
-    pub(crate) fn holds(&mut self, bytes: u64, bound: u64) -> bool {
+    pub(crate) fn record_and_is_within(&mut self, bytes: u64, bound: u64) -> bool {
         *self = Self { bytes: self.bytes.max(bytes), bound: self.bound.max(bound) };
         bytes <= bound
     }
 }
 
-impl Tally {
-    pub(crate) fn problem(&mut self, problem: Problem) {
+impl RunStats {
+    pub(crate) fn add_problem(&mut self, problem: Problem) {
         if self.problems.len() < PROBLEMS_MAX {
             self.problems.push(problem);
         }
     }
 
     /// Records the problem, if any. Returns whether `ended` is `Ok`.
-    pub(crate) fn went_well(&mut self, ended: Result<(), Problem>) -> bool {
-        ended.map_err(|problem| self.problem(problem)).is_ok()
+    pub(crate) fn record_result(&mut self, ended: Result<(), Problem>) -> bool {
+        ended.map_err(|problem| self.add_problem(problem)).is_ok()
     }
 
     /// All failure messages, findings first.
-    pub(crate) fn words(&self) -> Vec<&str> {
+    pub(crate) fn failure_messages(&self) -> Vec<&str> {
         self.examples.iter().chain(&self.problems).map(String::as_str).collect()
     }
 
-    fn example(&mut self, words: String) {
+    fn add_example(&mut self, message: String) {
         if self.examples.len() < PROBLEMS_MAX {
-            self.examples.push(words);
+            self.examples.push(message);
         }
     }
 
     /// Counts what clients did in a cycle.
-    pub(crate) fn count(&mut self, history: &History) {
-        self.failovers.extend(failovers(&std::mem::take(&mut self.falls), history));
+    pub(crate) fn count_operations(&mut self, history: &History) {
+        self.failovers.extend(failovers(&std::mem::take(&mut self.leader_kills), history));
         for operation in history.operations() {
             match operation.outcome {
                 Outcome::Done { .. } if operation.is_write() => self.acknowledged_writes += 1,
@@ -148,37 +148,37 @@ impl Tally {
     }
 
     /// Records the verdict of one cycle.
-    pub(crate) fn judge(&mut self, verdict: &Verdict) {
+    pub(crate) fn record_verdict(&mut self, verdict: &Verdict) {
         self.checks += verdict.checks;
         for (kind, count) in by_kind(verdict) {
             *self.found.entry(kind).or_default() += count;
         }
         for (checker, findings) in verdict.findings() {
             for example in &findings.examples {
-                self.example(format!("{example} (by {checker})"));
+                self.add_example(format!("{example} (by {checker})"));
             }
         }
     }
 
     /// Records the verdict on the whole ledger. It covers every cycle's operations again, so only additional findings are
     /// counted.
-    pub(crate) fn judge_ledger(&mut self, verdict: &Verdict) {
+    pub(crate) fn record_ledger_verdict(&mut self, verdict: &Verdict) {
         self.ledger_operations = Some(verdict.operations);
         for (kind, count) in by_kind(verdict) {
             let found = self.found.entry(kind).or_default();
             *found = count.max(*found);
         }
         for example in verdict.examples() {
-            self.example(format!("the ledger: {example}"));
+            self.add_example(format!("the ledger: {example}"));
         }
         let checks = verdict.checks;
         if checks.too_many_unknown() {
             let (unknown, checks) = (checks.unknown(), checks.all());
-            self.problem(format!("the ledger: {unknown} of {checks} checks were inconclusive"));
+            self.add_problem(format!("the ledger: {unknown} of {checks} checks were inconclusive"));
         }
         let (held, done) = (verdict.operations, self.operations() + self.audited);
         if held != done {
-            self.problem(format!("the ledger holds {held} operations, {done} were done"));
+            self.add_problem(format!("the ledger holds {held} operations, {done} were done"));
         }
     }
 
@@ -193,17 +193,17 @@ impl Tally {
     }
 
     /// How often a variant took effect.
-    pub(crate) fn fired_by(&self, sort: Sort) -> u64 {
-        self.fired.get(&sort).copied().unwrap_or(0)
+    pub(crate) fn count_of_variant(&self, variant: FaultVariant) -> u64 {
+        self.fired.get(&variant).copied().unwrap_or(0)
     }
 
     /// How often any variant of a kind took effect.
-    pub(crate) fn fired_of(&self, kind: Kind) -> u64 {
-        self.fired.iter().filter(|(sort, _)| sort.kind() == kind).map(|(_, count)| count).sum()
+    pub(crate) fn count_of_kind(&self, kind: FaultKind) -> u64 {
+        self.fired.iter().filter(|(variant, _)| variant.kind() == kind).map(|(_, count)| count).sum()
     }
 
     /// Findings of one kind.
-    pub(crate) fn found_of(&self, name: &str) -> u64 {
+    pub(crate) fn findings_of_kind(&self, name: &str) -> u64 {
         self.found.get(name).copied().unwrap_or(0)
     }
 }
@@ -220,14 +220,14 @@ fn by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
 }
 
 /// The time from each leader kill to the first acknowledgement of a write that was sent after the leader had exited.
-fn failovers(falls: &[Fall], history: &History) -> Vec<Duration> {
+fn failovers(leader_kills: &[LeaderKill], history: &History) -> Vec<Duration> {
     let acked = |write: &&Operation| write.is_write() && write.reply().is_some();
-    let next = |fall: &Fall| {
-        let writes = history.operations().iter().filter(acked).filter(|write| write.invoked_ns >= fall.after);
-        writes.filter_map(Operation::returned_ns).min().filter(|returned| *returned < fall.until)
+    let next = |kill: &LeaderKill| {
+        let writes = history.operations().iter().filter(acked).filter(|write| write.invoked_ns >= kill.after);
+        writes.filter_map(Operation::returned_ns).min().filter(|returned| *returned < kill.until)
     };
-    let took = |fall: &Fall| next(fall).map(|at| Duration::from_nanos(at.saturating_sub(fall.before)));
-    falls.iter().filter_map(took).collect()
+    let took = |kill: &LeaderKill| next(kill).map(|at| Duration::from_nanos(at.saturating_sub(kill.before)));
+    leader_kills.iter().filter_map(took).collect()
 }
 
 #[cfg(test)]
@@ -244,24 +244,29 @@ mod tests {
 
     #[test]
     fn what_the_ledger_shows_once_more_counts_once() {
-        let mut tally = Tally { acknowledged_writes: 7, audited: 3, ..Tally::default() };
-        tally.judge(&lost(1));
-        tally.judge(&lost(1));
-        tally.judge_ledger(&lost(2));
-        assert_eq!(tally.found_of("lost"), 2, "found before");
-        tally.judge_ledger(&lost(3));
-        assert_eq!(tally.found_of("lost"), 3, "one besides");
-        assert!(tally.words().iter().all(|words| words.contains("lost: ")), "{:?}", tally.words());
+        let mut stats = RunStats { acknowledged_writes: 7, audited: 3, ..RunStats::default() };
+        stats.record_verdict(&lost(1));
+        stats.record_verdict(&lost(1));
+        stats.record_ledger_verdict(&lost(2));
+        assert_eq!(stats.findings_of_kind("lost"), 2, "found before");
+        stats.record_ledger_verdict(&lost(3));
+        assert_eq!(stats.findings_of_kind("lost"), 3, "one besides");
+        assert!(
+            stats.failure_messages().iter().all(|message| message.contains("lost: ")),
+            "{:?}",
+            stats.failure_messages()
+        );
     }
 
     #[test]
     fn a_ledger_has_every_operation_and_no_other() {
-        for (held, words) in [(9, "holds 9 operations, 10 were done"), (10, ""), (11, "holds 11 operations")]
+        for (held, message) in
+            [(9, "holds 9 operations, 10 were done"), (10, ""), (11, "holds 11 operations")]
         {
-            let mut tally = Tally { acknowledged_writes: 7, audited: 3, ..Tally::default() };
-            tally.judge_ledger(&Verdict { operations: held, ..lost(0) });
-            assert_eq!(tally.problems.len(), usize::from(held != 10), "{held}");
-            assert!(tally.problems.iter().all(|problem| problem.contains(words)), "{:?}", tally.problems);
+            let mut stats = RunStats { acknowledged_writes: 7, audited: 3, ..RunStats::default() };
+            stats.record_ledger_verdict(&Verdict { operations: held, ..lost(0) });
+            assert_eq!(stats.problems.len(), usize::from(held != 10), "{held}");
+            assert!(stats.problems.iter().all(|problem| problem.contains(message)), "{:?}", stats.problems);
         }
     }
 
@@ -287,16 +292,16 @@ mod tests {
         ] {
             history.push(write);
         }
-        let fall = |before, after, until| Fall { before, after, until };
-        for (falls, seen) in [
+        let kill = |before, after, until| LeaderKill { before, after, until };
+        for (leader_kills, seen) in [
             (vec![fall(100, 102, u64::MAX), fall(500, 511, 521)], &[410, 20][..]),
             (vec![fall(512, 512, u64::MAX)], &[]), // nothing was acknowledged after it
             (vec![fall(100, 102, 510)], &[]),      // another fault was in the way
         ] {
-            let mut tally = Tally { falls, ..Tally::default() };
-            tally.count(&history);
-            assert_eq!(tally.failovers, seen.iter().copied().map(Duration::from_nanos).collect::<Vec<_>>());
-            assert!(tally.falls.is_empty(), "the next cycle has its own");
+            let mut stats = RunStats { leader_kills, ..RunStats::default() };
+            stats.count_operations(&history);
+            assert_eq!(stats.failovers, seen.iter().copied().map(Duration::from_nanos).collect::<Vec<_>>());
+            assert!(stats.leader_kills.is_empty(), "the next cycle has its own");
         }
     }
 
@@ -304,22 +309,26 @@ mod tests {
     fn what_several_checkers_find_is_one_finding() {
         let mut verdict = lost(2);
         verdict.witness.note(Found::Lost, || "1".into());
-        let mut tally = Tally::default();
-        tally.judge(&verdict);
-        assert_eq!((tally.found_of("lost"), tally.examples.len()), (2, 3));
+        let mut stats = RunStats::default();
+        stats.record_verdict(&verdict);
+        assert_eq!((stats.findings_of_kind("lost"), stats.examples.len()), (2, 3));
     }
 
     #[test]
     fn the_most_is_held_against_its_bound() {
-        let mut most = Most::default();
-        assert!(most.holds(10, 10) && !most.holds(11, 10) && most.holds(1, 10));
-        assert_eq!(most, Most { bytes: 11, bound: 10 });
+        let mut most = PeakUsage::default();
+        assert!(
+            most.record_and_is_within(10, 10)
+                && !most.record_and_is_within(11, 10)
+                && most.record_and_is_within(1, 10)
+        );
+        assert_eq!(most, PeakUsage { bytes: 11, bound: 10 });
     }
 
     #[test]
     fn words_are_bounded() {
-        let mut tally = Tally::default();
-        (0..1_000).for_each(|number| tally.problem(number.to_string()));
-        assert_eq!(tally.problems.len(), PROBLEMS_MAX);
+        let mut stats = RunStats::default();
+        (0..1_000).for_each(|number| stats.add_problem(number.to_string()));
+        assert_eq!(stats.problems.len(), PROBLEMS_MAX);
     }
 }

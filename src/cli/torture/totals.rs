@@ -9,12 +9,12 @@ use raftmap::storage::fs::{File, Fs, write_all_at};
 use raftmap::storage::os::OsFs;
 use serde::{Deserialize, Serialize};
 
-use super::catalogue::Kind;
+use super::catalogue::FaultKind;
 use super::report::Report;
 use super::stats::Problem;
 
 /// The most failed runs that are listed.
-const NAMED_MAX: usize = 100;
+const FAILED_RUNS_LISTED_MAX: usize = 100;
 
 /// Sums of all runs so far.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,7 +68,7 @@ impl Totals {
     /// The file cannot be written.
     pub(crate) fn save(&self, path: &Path) -> Result<(), Problem> {
         let saved = serde_json::to_string_pretty(self).map_err(io::Error::other);
-        let saved = saved.and_then(|text| replace(path, format!("{text}\n").as_bytes()));
+        let saved = saved.and_then(|text| replace_file(path, format!("{text}\n").as_bytes()));
         saved.map_err(|error| format!("cannot write the tally {}: {error}", path.display()))
     }
 
@@ -89,40 +89,42 @@ impl Totals {
     }
 
     fn add(&mut self, report: &Report) {
-        let tally = &report.tally;
+        let stats = &report.stats;
         self.next_seed = self.next_seed.max(report.seed.saturating_add(1));
         self.runs += 1;
         self.seconds += report.ran.as_secs();
-        self.cycles += tally.cycles;
-        self.processes_killed += tally.processes_killed;
-        for (sort, count) in &tally.fired {
-            let (kind, name) = sort.name();
+        self.cycles += stats.cycles;
+        self.processes_killed += stats.processes_killed;
+        for (variant, count) in &stats.fired {
+            let (kind, name) = variant.name();
             *self.faults.entry(kind.json_name()).or_default().entry(name.to_owned()).or_default() += count;
         }
-        self.operations += tally.operations();
-        self.acknowledged += tally.acknowledged_writes;
-        self.reads += tally.answered_reads;
-        self.unknown += tally.unknown;
-        self.unresolved += tally.unresolved;
-        self.checks += tally.checks.all();
-        self.checks_unknown += tally.checks.unknown();
-        let of = |kind| tally.found_of(kind);
+        self.operations += stats.operations();
+        self.acknowledged += stats.acknowledged_writes;
+        self.reads += stats.answered_reads;
+        self.unknown += stats.unknown;
+        self.unresolved += stats.unresolved;
+        self.checks += stats.checks.all();
+        self.checks_unknown += stats.checks.unknown();
+        let of = |kind| stats.findings_of_kind(kind);
         let (lost, doubled, stale) = (of("lost"), of("doubled"), of("stale read"));
         self.lost += lost;
         self.doubled += doubled;
         self.stale += stale;
-        self.others += tally.found.values().sum::<u64>() - lost - doubled - stale;
-        self.changed_later += tally.changed_later;
-        self.problems += tally.words().len() as u64;
+        self.others += stats.found.values().sum::<u64>() - lost - doubled - stale;
+        self.changed_later += stats.changed_later;
+        self.problems += stats.failure_messages().len() as u64;
         match report.why_not_passed() {
             None => self.passed += 1,
-            Some(why) if self.not_passed.len() < NAMED_MAX => drop(self.not_passed.insert(report.seed, why)),
+            Some(why) if self.not_passed.len() < FAILED_RUNS_LISTED_MAX => {
+                drop(self.not_passed.insert(report.seed, why))
+            }
             Some(_) => {}
         }
     }
 
-    fn fired(&self, kind: Kind) -> u64 {
-        self.faults.get(&kind.json_name()).map_or(0, |sorts| sorts.values().sum())
+    fn fired(&self, kind: FaultKind) -> u64 {
+        self.faults.get(&kind.json_name()).map_or(0, |variants| variants.values().sum())
     }
 }
 
@@ -130,18 +132,18 @@ impl fmt::Display for Totals {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
-        let [kills, pauses, partitions, full, wiped, replaced, slips, damaged] =
-            Kind::ALL.map(|kind| self.fired(kind));
+        let [kills, pauses, partitions, full, wiped, replaced, mistakes, damaged] =
+            FaultKind::ALL.map(|kind| self.fired(kind));
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),
         };
-        let slips = if slips == 0 { String::new() } else { format!(", {slips} operator mistakes") };
+        let mistakes = if mistakes == 0 { String::new() } else { format!(", {mistakes} operator mistakes") };
         let damaged = if damaged == 0 { String::new() } else { format!(", {damaged} damaged tables") };
         writeln!(
             f,
             "all runs    {passed} of {runs} passed, {minutes:.1} minutes; {kills} kills, {pauses} pauses, {partitions} \
-             partitions and bad links, {full} full disks{gone}{slips}{damaged}"
+             partitions and bad links, {full} full disks{gone}{mistakes}{damaged}"
         )?;
         write!(
             f,
@@ -152,7 +154,7 @@ impl fmt::Display for Totals {
 }
 
 /// Writes and syncs a temporary file, then renames it to `path`.
-fn replace(path: &Path, text: &[u8]) -> io::Result<()> {
+fn replace_file(path: &Path, text: &[u8]) -> io::Result<()> {
     let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let fresh = OsFs.temp(dir)?;
     write_all_at(&fresh, text, 0)?;
@@ -166,26 +168,27 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::cli::torture::catalogue::Sort;
-    use crate::cli::torture::stats::Tally;
+    use crate::cli::torture::catalogue::FaultVariant;
+    use crate::cli::torture::stats::RunStats;
 
     fn report(seed: u64) -> Report {
-        let fired = [(Sort::KillLeader, 2), (Sort::Lossy, 1), (Sort::FullOne, 1)].into();
-        let tally = Tally {
+        let fired =
+            [(FaultVariant::KillLeader, 2), (FaultVariant::Lossy, 1), (FaultVariant::FullOne, 1)].into();
+        let stats = RunStats {
             cycles: 3,
             processes_killed: 2,
             fired,
             acknowledged_writes: 500,
             answered_reads: 100,
-            ..Tally::default()
+            ..RunStats::default()
         };
-        let asked = [Kind::Kill].into();
+        let fault_kinds = [FaultKind::Kill].into();
         Report {
             seed,
             nodes: 3,
-            asked,
+            fault_kinds,
             ran: Duration::from_secs(90),
-            tally,
+            stats,
             complete: true,
             ..Report::default()
         }
@@ -198,9 +201,9 @@ mod tests {
         assert_eq!(Totals::load(&path).expect("none yet").next_seed(), None);
         Totals::add_to(&path, &report(7)).expect("added");
         let mut lossy = report(5);
-        lossy.tally.found.insert("lost", 4);
-        lossy.tally.found.insert("torn read", 1);
-        lossy.tally.problem("lost: x".into());
+        lossy.stats.found.insert("lost", 4);
+        lossy.stats.found.insert("torn read", 1);
+        lossy.stats.add_problem("lost: x".into());
         let totals = Totals::add_to(&path, &lossy).expect("added");
         assert_eq!(Totals::load(&path), Ok(totals.clone()));
         assert_eq!(totals.next_seed(), Some(8), "of the highest so far");
@@ -234,6 +237,6 @@ mod tests {
     fn failures_are_named_up_to_a_number() {
         let mut totals = Totals::default();
         (0..1_000).for_each(|seed| totals.add(&Report { complete: false, ..report(seed) }));
-        assert_eq!((totals.runs, totals.passed, totals.not_passed.len()), (1_000, 0, NAMED_MAX));
+        assert_eq!((totals.runs, totals.passed, totals.not_passed.len()), (1_000, 0, FAILED_RUNS_LISTED_MAX));
     }
 }

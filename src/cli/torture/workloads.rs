@@ -1,5 +1,5 @@
 //! Application workloads that run alongside the plain clients, under the same faults: transfers, reads on any member, a mirror, a
-//! watch, a lock, a semaphore, a registration, keys with a TTL and a hot key. Their observations are recorded in [`Books`].
+//! watch, a lock, a semaphore, a registration, keys with a TTL and a hot key. Their observations are recorded in [`Observations`].
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -7,34 +7,39 @@ use std::time::{Duration, Instant};
 use raftmap::{Attempt, Clerk, Error, Event, Keys, Reads, Scan, Transacted, Transaction, Versioned};
 use tokio::time::{sleep, timeout};
 
-use super::clients::Shared;
-use super::invariants::{ACCOUNTS, Balances, Books, Count, Sight, Transfer};
+use super::clients::SharedState;
+use super::invariants::{ACCOUNTS, BalanceView, Balances, LockedIncrement, Observations, Transfer};
 use super::stats::Problem;
 use crate::cli::random::Random;
 
-const NAMES: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];
+const ACCOUNT_KEYS: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];
 const PAUSE: Duration = Duration::from_millis(25);
 /// The deadline of a call, and the TTL of a lease or a key.
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The clients of one cycle.
-pub(super) struct Recipes {
+pub(super) struct RecipeWorkloads {
     clerks: [Clerk; 2],
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// The time allowed for the workloads to finish after healing.
-    patience: Duration,
-    books: Mutex<Books>,
+    heal_timeout: Duration,
+    observations: Mutex<Observations>,
 }
 
-impl Recipes {
-    pub(super) fn new(clerks: &[Clerk; 2], cycle: u64, shared: Arc<Shared>, patience: Duration) -> Self {
+impl RecipeWorkloads {
+    pub(super) fn new(
+        clerks: &[Clerk; 2],
+        cycle: u64,
+        shared: Arc<SharedState>,
+        heal_timeout: Duration,
+    ) -> Self {
         let clerks =
             clerks.each_ref().map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(SECOND));
-        Self { clerks, shared, patience, books: Mutex::default() }
+        Self { clerks, shared, heal_timeout, observations: Mutex::default() }
     }
 
     /// Runs until the clients are told to stop and the cluster is healed, then deletes its keys.
-    pub(super) async fn work(self, seed: u64) -> Result<Books, Problem> {
+    pub(super) async fn work(self, seed: u64) -> Result<Observations, Problem> {
         let [one, other] = &self.clerks;
         let all = async {
             let [first, second] =
@@ -44,77 +49,90 @@ impl Recipes {
                 second,
                 self.lock(one),
                 self.lock(other),
-                self.live(one),
+                self.check_key_expiry(one),
                 self.permit(one),
                 self.permit(one),
                 self.permit(other),
                 self.register(other),
-                self.contend(one),
-                self.contend(one),
-                self.contend(other),
-                self.follow(one),
+                self.increment_hot_key(one),
+                self.increment_hot_key(one),
+                self.increment_hot_key(other),
+                self.run_mirror(one),
                 self.watch(other)
             )?;
-            while !self.look(one, Reads::Newest).await {}
+            while !self.read_balances(one, Reads::Newest).await {}
             self.commit(one, Transaction::new().clear(Keys::prefix(""))).await?;
             Ok::<_, Problem>(())
         };
         let late = async {
-            while self.goes_on().await {}
-            sleep(self.patience).await;
+            while self.pause_and_is_running().await {}
+            sleep(self.heal_timeout).await;
         };
         tokio::select! {
             ended = all => ended?,
             () = late => return Err("a transaction, mirror, watch, registration or key expiry did not complete after healing".into()),
         }
-        Ok(std::mem::take(&mut *self.books()))
+        Ok(std::mem::take(&mut *self.observations()))
     }
 
     async fn transfer(&self, clerk: &Clerk, mut random: Random) -> Result<(), Problem> {
-        while self.goes_on().await {
+        while self.pause_and_is_running().await {
             let mut moved: Balances = std::array::from_fn(|_| random.below(1_000) as i64);
             moved[0] -= moved.iter().sum::<i64>();
             let transfer =
-                NAMES.iter().zip(moved).fold(Transaction::new(), |all, (key, by)| all.add(key, by));
+                ACCOUNT_KEYS.iter().zip(moved).fold(Transaction::new(), |all, (key, by)| all.add(key, by));
             let called = self.shared.now();
             if let Some(version) = self.commit(clerk, transfer).await? {
-                self.books().transfers.push(Transfer { version, moved, time: called..self.shared.now() });
+                self.observations().transfers.push(Transfer {
+                    version,
+                    moved,
+                    time: called..self.shared.now(),
+                });
             }
-            self.look(clerk, [Reads::Newest, Reads::Own, Reads::Within(PAUSE * 4)][random.below(3) as usize])
-                .await;
+            self.read_balances(
+                clerk,
+                [Reads::Newest, Reads::Own, Reads::Within(PAUSE * 4)][random.below(3) as usize],
+            )
+            .await;
         }
         Ok(())
     }
 
     /// Reads all accounts and records the result. Returns whether the read succeeded.
-    async fn look(&self, clerk: &Clerk, reads: Reads) -> bool {
+    async fn read_balances(&self, clerk: &Clerk, reads: Reads) -> bool {
         let (now, at_least) = (self.shared.now(), clerk.seen());
         let (by, as_of) = match reads {
             Reads::Newest => ("a linearizable read", now),
             Reads::Within(age) => ("a bounded-staleness read", now.saturating_sub(age.as_nanos() as u64)),
             _ => ("a read-your-writes read", 0),
         };
-        let Ok((index, found)) = clerk.with_reads(reads).get_many(NAMES).await else {
+        let Ok((index, found)) = clerk.with_reads(reads).get_many(ACCOUNT_KEYS).await else {
             sleep(PAUSE).await;
             return false;
         };
-        let balances = std::array::from_fn(|at| number(found.get(at).and_then(Option::as_ref)));
-        self.books().sights.push(Sight { by, index, balances, as_of, at_least });
+        let balances = std::array::from_fn(|at| parse_number(found.get(at).and_then(Option::as_ref)));
+        self.observations().views.push(BalanceView { by, index, balances, as_of, at_least });
         true
     }
 
     /// Mirrors the accounts from the nearest member.
-    async fn follow(&self, clerk: &Clerk) -> Result<(), Problem> {
+    async fn run_mirror(&self, clerk: &Clerk) -> Result<(), Problem> {
         let nearby = clerk.with_reads(Reads::Own);
-        let Some(follower) = self.begin(|| nearby.mirror(Keys::prefix("account/"))).await else {
+        let Some(follower) = self.retry_until_ok(|| nearby.mirror(Keys::prefix("account/"))).await else {
             return Ok(());
         };
         let mut at_least = 0;
-        while self.goes_on().await || at_least < self.last_transfer() {
+        while self.pause_and_is_running().await || at_least < self.last_transfer() {
             let view = follower.view();
             if view.index() != at_least {
-                let (index, balances) = (view.index(), NAMES.map(|key| number(view.get(key))));
-                self.books().sights.push(Sight { by: "a mirror", index, balances, as_of: 0, at_least });
+                let (index, balances) = (view.index(), ACCOUNT_KEYS.map(|key| parse_number(view.get(key))));
+                self.observations().views.push(BalanceView {
+                    by: "a mirror",
+                    index,
+                    balances,
+                    as_of: 0,
+                    at_least,
+                });
                 at_least = index;
             }
         }
@@ -123,25 +141,27 @@ impl Recipes {
 
     async fn watch(&self, clerk: &Clerk) -> Result<(), Problem> {
         let mut after = clerk.seen();
-        let Some(mut watch) = self.begin(|| clerk.watch(Keys::prefix("account/"), Some(after))).await else {
+        let Some(mut watch) =
+            self.retry_until_ok(|| clerk.watch(Keys::prefix("account/"), Some(after))).await
+        else {
             return Ok(());
         };
-        while !self.shared.stopped() || after < self.last_transfer() {
+        while !self.shared.is_stopped() || after < self.last_transfer() {
             let Ok(event) = timeout(PAUSE, watch.next()).await else { continue };
             after = match event.map_err(|error| format!("a watch has ended: {error}"))? {
                 Event::Gap { until, .. } => until,
                 Event::Changes { index, changes } => {
                     let balances = std::array::from_fn(|at| {
-                        number(changes.get(at).and_then(|change| change.now.as_ref()))
+                        parse_number(changes.get(at).and_then(|change| change.now.as_ref()))
                     });
-                    self.books().sights.push(Sight {
+                    self.observations().views.push(BalanceView {
                         by: "a watch",
                         index,
                         balances,
                         as_of: 0,
                         at_least: after,
                     });
-                    self.books().events.push(after..index);
+                    self.observations().events.push(after..index);
                     index
                 }
             };
@@ -151,15 +171,15 @@ impl Recipes {
 
     /// Increments a counter by read and write, so that only the lock prevents lost updates.
     async fn lock(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
-        while self.goes_on().await {
+        let Some(lease) = self.retry_until_ok(|| clerk.lease(SECOND)).await else { return Ok(()) };
+        while self.pause_and_is_running().await {
             let Ok(lock) = lease.lock("lock").await else { continue };
             let Ok(found) = clerk.get("counter").await else { continue };
             sleep(PAUSE * 2).await;
-            let written = number(found.as_ref()) + 1;
+            let written = parse_number(found.as_ref()) + 1;
             let store = Transaction::new().when(lock.held()).put("counter", written.to_string());
             if let Some(version) = self.commit(clerk, store).await? {
-                self.books().counts.push(Count { version, token: lock.token(), written });
+                self.observations().counts.push(LockedIncrement { version, token: lock.token(), written });
             }
             let _expires = lock.release().await;
         }
@@ -167,16 +187,16 @@ impl Recipes {
     }
 
     /// Increments a key by `transact`, in bursts, beside other such tasks.
-    async fn contend(&self, clerk: &Clerk) -> Result<(), Problem> {
-        while self.goes_on().await {
+    async fn increment_hot_key(&self, clerk: &Clerk) -> Result<(), Problem> {
+        while self.pause_and_is_running().await {
             for _ in 0..4 {
                 let increment = |t: Attempt| async move {
-                    let sum = number(t.get("hot").await?.as_ref()) + 1;
+                    let sum = parse_number(t.get("hot").await?.as_ref()) + 1;
                     t.put("hot", sum.to_string());
                     Ok::<_, Error>(sum)
                 };
                 let Ok(sum) = clerk.transact(increment).await else { break };
-                if !self.books().increments.insert(sum) {
+                if !self.observations().increments.insert(sum) {
                     return Err(format!("two transactions have incremented a hot key to {sum}"));
                 }
             }
@@ -186,8 +206,8 @@ impl Recipes {
 
     /// One of three contenders for a semaphore with two permits.
     async fn permit(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(lease) = self.begin(|| clerk.lease(SECOND)).await else { return Ok(()) };
-        while self.goes_on().await {
+        let Some(lease) = self.retry_until_ok(|| clerk.lease(SECOND)).await else { return Ok(()) };
+        while self.pause_and_is_running().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
             let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
             if line.pairs.get(1).is_some_and(|second| second.version < permit.token()) {
@@ -204,8 +224,10 @@ impl Recipes {
 
     /// Deletes a registration's key repeatedly, and waits for it to be recreated.
     async fn register(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(here) = self.begin(|| clerk.register("here", "", SECOND)).await else { return Ok(()) };
-        while self.goes_on().await {
+        let Some(here) = self.retry_until_ok(|| clerk.register("here", "", SECOND)).await else {
+            return Ok(());
+        };
+        while self.pause_and_is_running().await {
             self.commit(clerk, Transaction::new().delete("here")).await?;
             while !matches!(clerk.get("here").await, Ok(Some(_))) {
                 sleep(PAUSE * 4).await;
@@ -215,8 +237,8 @@ impl Recipes {
         Ok(())
     }
 
-    async fn live(&self, clerk: &Clerk) -> Result<(), Problem> {
-        while self.goes_on().await {
+    async fn check_key_expiry(&self, clerk: &Clerk) -> Result<(), Problem> {
+        while self.pause_and_is_running().await {
             let called = Instant::now();
             if self.commit(clerk, Transaction::new().put_for("brief", "", SECOND)).await?.is_none() {
                 continue;
@@ -228,7 +250,7 @@ impl Recipes {
             if called.elapsed() + Duration::from_millis(1) < SECOND {
                 return Err(format!("a key with a TTL of {SECOND:?} expired after {:?}", called.elapsed()));
             }
-            self.books().lives += 1;
+            self.observations().expiries += 1;
         }
         Ok(())
     }
@@ -249,8 +271,11 @@ impl Recipes {
     }
 
     /// Retries `begin` until it succeeds or the cycle is over.
-    async fn begin<T, F: Future<Output = raftmap::Result<T>>>(&self, begin: impl Fn() -> F) -> Option<T> {
-        while self.goes_on().await {
+    async fn retry_until_ok<T, F: Future<Output = raftmap::Result<T>>>(
+        &self,
+        begin: impl Fn() -> F,
+    ) -> Option<T> {
+        while self.pause_and_is_running().await {
             if let Ok(begun) = begin().await {
                 return Some(begun);
             }
@@ -258,21 +283,21 @@ impl Recipes {
         None
     }
 
-    async fn goes_on(&self) -> bool {
+    async fn pause_and_is_running(&self) -> bool {
         sleep(if self.shared.is_slow() { PAUSE * 16 } else { PAUSE }).await;
-        !self.shared.stopped()
+        !self.shared.is_stopped()
     }
 
     fn last_transfer(&self) -> u64 {
-        self.books().transfers.iter().map(|transfer| transfer.version).max().unwrap_or(0)
+        self.observations().transfers.iter().map(|transfer| transfer.version).max().unwrap_or(0)
     }
 
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    fn observations(&self) -> MutexGuard<'_, Observations> {
+        self.observations.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// An absent key counts as 0. A non-numeric value counts as `i64::MIN`, which no sum reaches.
-fn number(found: Option<&Versioned>) -> i64 {
+fn parse_number(found: Option<&Versioned>) -> i64 {
     found.map_or(0, |found| String::from_utf8_lossy(&found.value).parse().unwrap_or(i64::MIN))
 }

@@ -52,11 +52,11 @@ fn text(bytes: &[u8], read: fn(&str)) {
 
 fn one_size(text: &str) {
     let Ok(bytes) = size::parse(text) else { return };
-    let shown = size::show(bytes);
+    let shown = size::format_bytes(bytes);
     if !shown.contains('.') {
         assert_eq!(size::parse(&shown), Ok(bytes), "{text} is shown as {shown}");
     }
-    assert_eq!(size::parse_or_never(text), Ok(size::Bound(Some(bytes))));
+    assert_eq!(size::parse_or_never(text), Ok(size::SizeLimit(Some(bytes))));
     match size::parse_with_unit_below::<1_024>(text) {
         Ok(same) => assert_eq!(same, bytes, "{text}"),
         Err(_) => assert!(bytes < 1_024, "{text}"),
@@ -68,13 +68,13 @@ fn one_duration(text: &str) {
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
     assert_eq!(duration::parse(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
     assert_eq!(duration::parse_positive(text).is_ok(), !time.is_zero(), "{text}");
-    assert!(duration::parse_short(text).ok().is_none_or(|same| same == time), "{text}");
+    assert!(duration::parse_millisecond_setting(text).ok().is_none_or(|same| same == time), "{text}");
 }
 
 fn list_of_members(text: &str) {
     let listed: Result<Vec<_>, _> = text.split(',').map(members::parse).collect();
     let Ok(listed) = listed else { return };
-    let Ok(members) = members::collect(listed.clone()) else { return };
+    let Ok(members) = members::collect_by_id(listed.clone()) else { return };
     assert_eq!(members.len(), listed.len(), "{text}: a member got lost");
     let shown: Vec<_> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
     let again: Result<Vec<_>, _> = shown.iter().map(|member| members::parse(member)).collect();

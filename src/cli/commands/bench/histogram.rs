@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 /// Characters of the longest bar.
-const WIDTH: u64 = 40;
+const BAR_WIDTH_MAX: u64 = 40;
 
 /// Each bucket's exclusive upper bound in microseconds, and its number of calls.
 #[derive(Debug, PartialEq)]
@@ -25,10 +25,10 @@ impl Histogram {
     }
 
     /// One line per bucket, each starting with a newline.
-    pub(super) fn words(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let most = self.0.iter().map(|(_, calls)| *calls).max().unwrap_or(0).max(1);
         let line = |(below, calls): &(u64, u64)| {
-            let bar = "#".repeat((calls * WIDTH).div_ceil(most) as usize);
+            let bar = "#".repeat((calls * BAR_WIDTH_MAX).div_ceil(most) as usize);
             format!("\n  below {below:>8} us {calls:>9}  {bar}")
         };
         self.0.iter().map(line).collect()
@@ -55,9 +55,9 @@ mod tests {
 
     #[test]
     fn the_longest_bar_is_as_wide_as_any() {
-        let words = Histogram::of(&[100, 100, 200]).words();
+        let message = Histogram::of(&[100, 100, 200]).to_text();
         assert_eq!(
-            words,
+            message,
             format!(
                 "\n  below      128 us         2  {}\n  below      256 us         1  {}",
                 "#".repeat(40),

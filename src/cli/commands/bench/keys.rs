@@ -7,7 +7,7 @@ use super::zipfian;
 use crate::cli::random::Random;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Order {
+pub(super) enum KeyOrder {
     /// Every key is as likely as any other
     Uniform,
     /// A few keys, spread over the whole range, take most operations: YCSB's distribution with 0.99
@@ -18,18 +18,18 @@ pub(super) enum Order {
 
 /// The numbers of the keys. Clones share one sequence.
 #[derive(Clone)]
-pub(super) enum Numbers {
+pub(super) enum KeyChooser {
     Uniform { count: u64 },
     Zipfian(Arc<dyn Fn(u64) -> u64 + Send + Sync>),
     Sequential { count: u64, next: Arc<AtomicU64> },
 }
 
-impl Numbers {
-    pub(super) fn new(order: Order, count: u64) -> Self {
+impl KeyChooser {
+    pub(super) fn new(order: KeyOrder, count: u64) -> Self {
         match order {
-            Order::Uniform => Self::Uniform { count },
-            Order::Zipfian => Self::Zipfian(Arc::new(zipfian::scrambled(count))),
-            Order::Sequential => Self::Sequential { count, next: Arc::default() },
+            KeyOrder::Uniform => Self::Uniform { count },
+            KeyOrder::Zipfian => Self::Zipfian(Arc::new(zipfian::scrambled(count))),
+            KeyOrder::Sequential => Self::Sequential { count, next: Arc::default() },
         }
     }
 
@@ -56,7 +56,7 @@ mod tests {
 
     #[test]
     fn clients_share_one_sequence_that_ends() {
-        let (one, mut random) = (Numbers::new(Order::Sequential, 3), Random::new(1));
+        let (one, mut random) = (KeyChooser::new(KeyOrder::Sequential, 3), Random::new(1));
         let other = one.clone();
         let drawn = [&one, &other, &one, &other, &one].map(|numbers| numbers.next(&mut random));
         assert_eq!(drawn, [Some(0), Some(1), Some(2), None, None]);
@@ -64,13 +64,13 @@ mod tests {
 
     #[test]
     fn the_most_popular_zipfian_key_has_its_share() {
-        let (numbers, mut random) = (Numbers::new(Order::Zipfian, 1_000), Random::new(1));
+        let (numbers, mut random) = (KeyChooser::new(KeyOrder::Zipfian, 1_000), Random::new(1));
         let mut hits = [0; 1_000];
         (0..20_000).for_each(|_| hits[numbers.next(&mut random).unwrap() as usize] += 1);
         // One in zeta(1,000) = 7.7.
         assert!((2_400..2_900).contains(hits.iter().max().unwrap()), "{:?}", hits.iter().max());
         for count in [1, 2, 3] {
-            let numbers = Numbers::new(Order::Zipfian, count);
+            let numbers = KeyChooser::new(KeyOrder::Zipfian, count);
             assert!((0..100).all(|_| numbers.next(&mut random).unwrap() < count));
         }
     }

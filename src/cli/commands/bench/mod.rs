@@ -16,12 +16,12 @@ use raftmap::{Clerk, Error};
 use serde_json::{Value, json};
 
 use self::histogram::Histogram;
-use self::keys::{Numbers, Order};
-use self::recipes::Work;
-use self::stages::Stages;
+use self::keys::{KeyChooser, KeyOrder};
+use self::recipes::ClientWorkload;
+use self::stages::StageLatencies;
 use self::target::Target;
 
-use crate::cli::args::cluster::Cluster;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::args::duration;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::random::Random;
@@ -29,12 +29,12 @@ use crate::cli::terminal::output::{self, Style};
 
 const CLIENTS_PER_CLERK: u32 = 8;
 /// How long to wait for a leader before the load begins.
-const LEADER_WAIT: Duration = Duration::from_secs(10);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Unmeasured time at the start, in which connections and sessions are opened.
 const WARM_UP: Duration = Duration::from_secs(1);
 const WARM_UP_MAX: Duration = Duration::from_secs(86_400);
 /// Backoff after an error, so that a tight retry loop does not inflate the error count.
-const AFTER_ERROR: Duration = Duration::from_millis(10);
+const ERROR_BACKOFF: Duration = Duration::from_millis(10);
 /// The TTL of `put-for`: no key expires during a usual run.
 const TTL: Duration = Duration::from_secs(3_600);
 
@@ -91,7 +91,7 @@ Examples:
 #[command(after_help = HELP)]
 pub(crate) struct Args {
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
     /// The operation to measure
     #[arg(long, value_enum, default_value = "put")]
     op: Op,
@@ -112,7 +112,7 @@ pub(crate) struct Args {
     keys: u64,
     /// How the keys are chosen
     #[arg(long, value_enum, default_value = "uniform")]
-    order: Order,
+    order: KeyOrder,
     /// Seed for the choice of keys. Runs with one seed take the same keys, which may then be cached
     #[arg(long, default_value_t = 1)]
     seed: u64,
@@ -144,14 +144,20 @@ fn parse_warm_up(text: &str) -> Result<Duration, String> {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let target = match args.embedded {
         true => Target::embedded(args.nodes, args.dir.as_deref()).await?,
-        false => Target::Outside(args.cluster.clone()),
+        false => Target::External(args.cluster.clone()),
     };
     let clerks = connect(&args, &target)?;
     wait_for_leader(&clerks).await?;
-    let works = Work::of_each(args.op, args.clients, &clerks, &target.clerk()?.within(&args.prefix)).await?;
-    let before = target.counted().await;
-    let numbers = Numbers::new(args.order, args.keys);
-    let usual = if args.order == Order::Sequential { Duration::ZERO } else { WARM_UP };
+    let works = ClientWorkload::for_each_client(
+        args.op,
+        args.clients,
+        &clerks,
+        &target.clerk()?.within(&args.prefix),
+    )
+    .await?;
+    let before = target.counter_sums().await;
+    let numbers = KeyChooser::new(args.order, args.keys);
+    let usual = if args.order == KeyOrder::Sequential { Duration::ZERO } else { WARM_UP };
     let begin = Instant::now() + args.warm_up.unwrap_or(usual);
     let end = begin + Duration::from_secs(args.seconds);
     let value = vec![b'x'; args.value_bytes as usize];
@@ -162,18 +168,19 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         let client = Client { clerk, work, keys, numbers, read_ratio, value, random };
         tasks.push(tokio::spawn(client.run(begin, end)));
     }
-    let mut tally = Tally::default();
+    let mut measurements = Measurements::default();
     for task in tasks {
-        tally.add(task.await.map_err(|error| Failure::not_done(format!("a client ended early: {error}")))?);
+        measurements
+            .add(task.await.map_err(|error| Failure::not_done(format!("a client ended early: {error}")))?);
     }
     let measured = Instant::now().min(end).saturating_duration_since(begin);
-    let stages = Stages::between(&before, &target.counted().await);
-    close_all(clerks).await;
-    target.leave().await?;
-    let summary = Summary::new(&args, measured, tally, stages);
-    style.print(|| summary.words(), || summary.json())?;
+    let stages = StageLatencies::between(&before, &target.counter_sums().await);
+    close_sessions(clerks).await;
+    target.shut_down().await?;
+    let summary = Summary::new(&args, measured, measurements, stages);
+    style.print(|| summary.to_text(), || summary.json())?;
     for error in &summary.first_errors {
-        output::note(&format!("raftmap: {error}"));
+        output::print_note(&format!("raftmap: {error}"));
     }
     Ok(if summary.too_many_errors() { Exit::NotDone } else { Exit::Done })
 }
@@ -186,18 +193,18 @@ fn connect(args: &Args, target: &Target) -> Result<Vec<Clerk>, Failure> {
 /// A linearizable read succeeds only if there is a leader.
 async fn wait_for_leader(clerks: &[Clerk]) -> Result<(), Failure> {
     let Some(clerk) = clerks.first() else { return Ok(()) };
-    let end = Instant::now() + LEADER_WAIT;
+    let end = Instant::now() + LEADER_TIMEOUT;
     loop {
         let left = end.saturating_duration_since(Instant::now());
         match clerk.with_deadline(left).read_index().await {
             Ok(_) => return Ok(()),
             Err(error) if left.is_zero() || clerk.is_refused_by_all() => return Err(error.into()),
-            Err(_) => tokio::time::sleep(AFTER_ERROR).await,
+            Err(_) => tokio::time::sleep(ERROR_BACKOFF).await,
         }
     }
 }
 
-async fn close_all(clerks: Vec<Clerk>) {
+async fn close_sessions(clerks: Vec<Clerk>) {
     let closing: Vec<_> = clerks
         .into_iter()
         .map(|clerk| {
@@ -212,9 +219,9 @@ async fn close_all(clerks: Vec<Clerk>) {
 
 struct Client {
     clerk: Clerk,
-    work: Work,
+    work: ClientWorkload,
     keys: u64,
-    numbers: Numbers,
+    numbers: KeyChooser,
     read_ratio: u8,
     value: Vec<u8>,
     random: Random,
@@ -222,19 +229,19 @@ struct Client {
 
 /// The latencies and errors of one or more clients during the measurement.
 #[derive(Debug, Default)]
-struct Tally {
+struct Measurements {
     microseconds: Vec<u32>,
     errors: u64,
     first_errors: Vec<String>,
 }
 
 impl Client {
-    async fn run(mut self, begin: Instant, end: Instant) -> Tally {
-        let mut tally = Tally::default();
+    async fn run(mut self, begin: Instant, end: Instant) -> Measurements {
+        let mut measurements = Measurements::default();
         let mut key = Vec::with_capacity(16);
         let mut repeated = None;
         while let Some(number) = repeated.take().or_else(|| self.numbers.next(&mut self.random)) {
-            write_key(&mut key, number);
+            format_key(&mut key, number);
             let started = Instant::now();
             if started >= end {
                 break;
@@ -243,42 +250,44 @@ impl Client {
             let ended = Instant::now();
             let counts = ended >= begin && ended < end;
             match result {
-                Ok(()) if counts => tally.microseconds.push(microseconds(ended - started)),
+                Ok(()) if counts => measurements.microseconds.push(microseconds(ended - started)),
                 Ok(()) => {}
                 Err(error) => {
                     if ended >= begin {
-                        tally.note(error);
+                        measurements.record_error(error);
                     }
                     repeated = self.numbers.repeats_after_error().then_some(number);
-                    tokio::time::sleep(AFTER_ERROR).await;
+                    tokio::time::sleep(ERROR_BACKOFF).await;
                 }
             }
         }
-        tally
+        measurements
     }
 
     async fn call(&mut self, key: &[u8]) -> Result<(), Error> {
         let reads = self.read_ratio > 0 && self.random.below(100) < u64::from(self.read_ratio);
         match &mut self.work {
             _ if reads => self.clerk.get(key).await.map(drop),
-            Work::Put => self.clerk.put(key, &self.value).await.map(drop),
-            Work::PutFor => self.clerk.put_for(key, &self.value, TTL).await.map(drop),
-            Work::Append => self.clerk.append(key, &self.value).await.map(drop),
-            Work::Get => self.clerk.get(key).await.map(drop),
-            Work::Add(numbers) => numbers.add(key, 1).await.map(drop),
-            Work::Transfer(numbers) => {
+            ClientWorkload::Put => self.clerk.put(key, &self.value).await.map(drop),
+            ClientWorkload::PutFor => self.clerk.put_for(key, &self.value, TTL).await.map(drop),
+            ClientWorkload::Append => self.clerk.append(key, &self.value).await.map(drop),
+            ClientWorkload::Get => self.clerk.get(key).await.map(drop),
+            ClientWorkload::Add(numbers) => numbers.add(key, 1).await.map(drop),
+            ClientWorkload::Transfer(numbers) => {
                 let mut other = Vec::new();
-                write_key(&mut other, self.random.below(self.keys));
+                format_key(&mut other, self.random.below(self.keys));
                 Box::pin(recipes::transfer(numbers, [key, &other])).await
             }
-            Work::Follow(own, watch) => Box::pin(recipes::put_and_see(own, watch, key, &self.value)).await,
-            Work::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
+            ClientWorkload::Follow(own, watch) => {
+                Box::pin(recipes::put_and_await_event(own, watch, key, &self.value)).await
+            }
+            ClientWorkload::Lock(lease) => Box::pin(async { lease.lock(key).await?.release().await }).await,
         }
     }
 }
 
 /// Writes `key-%012d` without the overhead of `format!`.
-fn write_key(key: &mut Vec<u8>, mut number: u64) {
+fn format_key(key: &mut Vec<u8>, mut number: u64) {
     key.clear();
     key.extend_from_slice(b"key-000000000000");
     for digit in key.iter_mut().skip(4).rev() {
@@ -291,8 +300,8 @@ fn microseconds(duration: Duration) -> u32 {
     u32::try_from(duration.as_micros()).unwrap_or(u32::MAX)
 }
 
-impl Tally {
-    fn note(&mut self, error: Error) {
+impl Measurements {
+    fn record_error(&mut self, error: Error) {
         self.errors += 1;
         if self.first_errors.is_empty() {
             self.first_errors.push(error.to_string());
@@ -323,13 +332,18 @@ struct Summary {
     errors: u64,
     first_errors: Vec<String>,
     histogram: Histogram,
-    stages: Option<Stages>,
+    stages: Option<StageLatencies>,
 }
 
 impl Summary {
-    fn new(args: &Args, measured: Duration, mut tally: Tally, stages: Option<Stages>) -> Self {
-        tally.microseconds.sort_unstable();
-        let times = &tally.microseconds;
+    fn new(
+        args: &Args,
+        measured: Duration,
+        mut measurements: Measurements,
+        stages: Option<StageLatencies>,
+    ) -> Self {
+        measurements.microseconds.sort_unstable();
+        let times = &measurements.microseconds;
         Self {
             op: args.op,
             clients: args.clients,
@@ -337,11 +351,11 @@ impl Summary {
             operations: times.len() as u64,
             seconds: args.seconds,
             measured,
-            p50: per_mille(times, 500),
-            p99: per_mille(times, 990),
-            max: per_mille(times, 1_000),
-            errors: tally.errors,
-            first_errors: tally.first_errors,
+            p50: quantile(times, 500),
+            p99: quantile(times, 990),
+            max: quantile(times, 1_000),
+            errors: measurements.errors,
+            first_errors: measurements.first_errors,
             histogram: Histogram::of(times),
             stages,
         }
@@ -356,7 +370,7 @@ impl Summary {
         (self.operations as f64 / self.measured.as_secs_f64().max(1e-6)) as u64
     }
 
-    fn words(&self) -> String {
+    fn to_text(&self) -> String {
         format!(
             "{} with {} clients and {}-byte values: {} ops/s, p50 {} us, p99 {} us, max {} us, {} errors{}{}",
             self.op.name(),
@@ -367,8 +381,8 @@ impl Summary {
             self.p99,
             self.max,
             self.errors,
-            self.stages.as_ref().map(Stages::words).unwrap_or_default(),
-            self.histogram.words()
+            self.stages.as_ref().map(StageLatencies::to_text).unwrap_or_default(),
+            self.histogram.to_text()
         )
     }
 
@@ -385,13 +399,13 @@ impl Summary {
             "max_us": self.max,
             "errors": self.errors,
             "histogram": self.histogram.json(),
-            "stages_us": self.stages.as_ref().map(Stages::json),
+            "stages_us": self.stages.as_ref().map(StageLatencies::json),
         })
     }
 }
 
 /// The `per_mille`/1000 quantile of `sorted`, or 0 if it is empty.
-fn per_mille(sorted: &[u32], per_mille: usize) -> u32 {
+fn quantile(sorted: &[u32], per_mille: usize) -> u32 {
     let last = sorted.len().saturating_sub(1);
     sorted.get(last * per_mille / 1_000).copied().unwrap_or(0)
 }
@@ -425,7 +439,7 @@ mod tests {
     fn keys_are_written_as_they_are_known() {
         let mut key = Vec::new();
         for number in [0, 7, 99_999, 123_456_789_012] {
-            write_key(&mut key, number);
+            format_key(&mut key, number);
             assert_eq!(key, format!("key-{number:012}").into_bytes());
         }
     }
@@ -433,9 +447,9 @@ mod tests {
     #[test]
     fn percentiles_are_taken_from_the_sorted_times() {
         let times: Vec<u32> = (1..=1_000).collect();
-        assert_eq!([500, 990, 1_000].map(|mille| per_mille(&times, mille)), [500, 990, 1_000]);
-        assert_eq!(per_mille(&[], 990), 0);
-        assert_eq!(per_mille(&[7], 990), 7);
+        assert_eq!([500, 990, 1_000].map(|mille| quantile(&times, mille)), [500, 990, 1_000]);
+        assert_eq!(quantile(&[], 990), 0);
+        assert_eq!(quantile(&[7], 990), 7);
     }
 
     #[test]
@@ -456,11 +470,14 @@ mod tests {
 
     #[test]
     fn tallies_are_put_together() {
-        let mut tally = Tally::default();
-        tally.note(Error::NoLeader);
-        let mut other = Tally { microseconds: vec![5, 6], ..Tally::default() };
-        other.note(Error::NoLeader);
-        tally.add(other);
-        assert_eq!((tally.microseconds.len(), tally.errors, tally.first_errors.len()), (2, 2, 1));
+        let mut measurements = Measurements::default();
+        measurements.record_error(Error::NoLeader);
+        let mut other = Measurements { microseconds: vec![5, 6], ..Measurements::default() };
+        other.record_error(Error::NoLeader);
+        measurements.add(other);
+        assert_eq!(
+            (measurements.microseconds.len(), measurements.errors, measurements.first_errors.len()),
+            (2, 2, 1)
+        );
     }
 }

@@ -11,7 +11,7 @@ use crate::cli::exit::Failure;
 const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// What one client does.
-pub(super) enum Work {
+pub(super) enum ClientWorkload {
     Put,
     PutFor,
     Append,
@@ -22,8 +22,8 @@ pub(super) enum Work {
     Lock(Lease),
 }
 
-impl Work {
-    pub(super) async fn of_each(
+impl ClientWorkload {
+    pub(super) async fn for_each_client(
         op: Op,
         clients: u32,
         clerks: &[Clerk],
@@ -61,7 +61,7 @@ pub(super) async fn transfer(numbers: &Clerk, keys: [&[u8]; 2]) -> Result<(), Er
     moved.await
 }
 
-pub(super) async fn put_and_see(
+pub(super) async fn put_and_await_event(
     own: &Clerk,
     watch: &mut Watch,
     key: &[u8],

@@ -16,37 +16,37 @@ const STAGES: [(&str, &str, &str); 6] = [
 
 /// The counters of all nodes, added up by name.
 #[derive(Debug, Default)]
-pub(super) struct Counted(BTreeMap<String, u64>);
+pub(super) struct CounterSums(BTreeMap<String, u64>);
 
-impl Counted {
+impl CounterSums {
     pub(super) fn add(&mut self, counters: &BTreeMap<String, u64>) {
         for (name, count) in counters {
             *self.0.entry(name.clone()).or_default() += count;
         }
     }
 
-    fn since(&self, before: &Self, name: &str) -> u64 {
-        let of = |counted: &Self| counted.0.get(name).copied().unwrap_or(0);
+    fn increase_since(&self, before: &Self, name: &str) -> u64 {
+        let of = |counter_sums: &Self| counter_sums.0.get(name).copied().unwrap_or(0);
         of(self).saturating_sub(of(before))
     }
 }
 
 /// Mean microseconds at each stage.
 #[derive(Debug, PartialEq)]
-pub(super) struct Stages(Vec<(&'static str, u64)>);
+pub(super) struct StageLatencies(Vec<(&'static str, u64)>);
 
-impl Stages {
+impl StageLatencies {
     /// `None` if nothing was written, or the nodes run an old version without these counters.
-    pub(super) fn between(before: &Counted, after: &Counted) -> Option<Self> {
+    pub(super) fn between(before: &CounterSums, after: &CounterSums) -> Option<Self> {
         let mean = |(stage, time, count): &(&'static str, &str, &str)| {
-            let calls = after.since(before, count);
-            Some((*stage, after.since(before, time).checked_div(calls)?))
+            let calls = after.increase_since(before, count);
+            Some((*stage, after.increase_since(before, time).checked_div(calls)?))
         };
         STAGES.iter().map(mean).collect::<Option<_>>().map(Self)
     }
 
     /// One line, starting with a newline.
-    pub(super) fn words(&self) -> String {
+    pub(super) fn to_text(&self) -> String {
         let stages: Vec<String> = self.0.iter().map(|(stage, mean)| format!("{stage} {mean}")).collect();
         format!("\non the leader, mean us of a write: {}", stages.join(", "))
     }
@@ -62,24 +62,25 @@ mod tests {
 
     #[test]
     fn the_mean_is_of_what_came_between_two_looks() {
-        let counted = |factor: u64| {
-            let mut counted = Counted::default();
+        let counter_sums = |factor: u64| {
+            let mut counter_sums = CounterSums::default();
             let named = |name: &str, count| BTreeMap::from([(name.to_owned(), count)]);
             for (at, (_, time, count)) in (1..).zip(STAGES) {
-                counted.add(&named(time, 100 * at * factor));
+                counter_sums.add(&named(time, 100 * at * factor));
                 // Two nodes, and a counter that comes more than once.
-                counted.0.insert(count.into(), 10 * factor);
+                counter_sums.0.insert(count.into(), 10 * factor);
             }
-            counted
+            counter_sums
         };
-        let stages = Stages::between(&counted(1), &counted(3)).expect("something was written");
+        let stages =
+            StageLatencies::between(&counter_sums(1), &counter_sums(3)).expect("something was written");
         assert_eq!(
-            stages.words().lines().last(),
+            stages.to_text().lines().last(),
             Some(
                 "on the leader, mean us of a write: queue 10, propose 20, sync 30, replicate 40, apply 50, reply 60"
             )
         );
-        assert_eq!(Stages::between(&counted(1), &counted(1)), None);
-        assert_eq!(Stages::between(&Counted::default(), &Counted::default()), None);
+        assert_eq!(StageLatencies::between(&counter_sums(1), &counter_sums(1)), None);
+        assert_eq!(StageLatencies::between(&CounterSums::default(), &CounterSums::default()), None);
     }
 }

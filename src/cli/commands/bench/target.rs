@@ -5,43 +5,44 @@ use std::time::Duration;
 
 use raftmap::{Clerk, Node, admin, local_cluster};
 
-use super::stages::Counted;
-use crate::cli::args::cluster::Cluster;
+use super::stages::CounterSums;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::exit::{Failure, chain};
-use crate::cli::torture::cluster::directory::Place;
+use crate::cli::torture::cluster::directory::RunDirectory;
 
 /// Timeout of a metrics request. Short, so that a node that is down does not delay the benchmark.
 const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) enum Target {
-    Outside(Cluster),
+    External(ClusterArgs),
     /// The leader first.
-    Inside(Vec<Node>, Place),
+    Embedded(Vec<Node>, RunDirectory),
 }
 
 impl Target {
     /// Starts a cluster, with its data below `dir` or in a temporary directory. A single node is opened as an application would.
     pub(super) async fn embedded(members: u8, dir: Option<&Path>) -> Result<Self, Failure> {
-        let place = Place::new(dir, "raftmap-bench-")?;
+        let directory = RunDirectory::new(dir, "raftmap-bench-")?;
         if members == 1 {
-            let node =
-                Node::open(place.path().join("1")).await.map_err(|error| Failure::not_done(chain(&error)))?;
-            return Ok(Self::Inside(vec![node], place));
+            let node = Node::open(directory.path().join("1"))
+                .await
+                .map_err(|error| Failure::not_done(chain(&error)))?;
+            return Ok(Self::Embedded(vec![node], directory));
         }
-        let nodes = local_cluster(members.into(), place.path()).await;
+        let nodes = local_cluster(members.into(), directory.path()).await;
         let mut nodes = nodes.map_err(|error| Failure::not_done(chain(&error)))?;
         let leader = nodes.first().and_then(Node::leader);
         // Ids begin at 1, in this order.
         let at = leader.and_then(|id| usize::try_from(id).ok()).unwrap_or(1).saturating_sub(1);
         nodes.rotate_left(at.min(usize::from(members) - 1));
-        Ok(Self::Inside(nodes, place))
+        Ok(Self::Embedded(nodes, directory))
     }
 
     /// A new client, or for an embedded cluster the leader's own client, which all callers share.
     pub(super) fn clerk(&self) -> Result<Clerk, Failure> {
         match self {
-            Self::Outside(cluster) => cluster.connect(),
-            Self::Inside(nodes, _) => {
+            Self::External(cluster) => cluster.connect(),
+            Self::Embedded(nodes, _) => {
                 let leader = nodes.first().ok_or_else(|| Failure::not_done("no node runs"))?;
                 Ok(leader.clerk())
             }
@@ -49,32 +50,32 @@ impl Target {
     }
 
     /// The sum of the nodes' counters. A node that does not respond, or runs an old version, adds nothing.
-    pub(super) async fn counted(&self) -> Counted {
-        let mut counted = Counted::default();
+    pub(super) async fn counter_sums(&self) -> CounterSums {
+        let mut counter_sums = CounterSums::default();
         match self {
-            Self::Outside(cluster) => {
+            Self::External(cluster) => {
                 for address in cluster.addresses().await.unwrap_or_default() {
                     let metrics = admin::metrics(address, &cluster.options(), METRICS_TIMEOUT).await;
-                    metrics.iter().for_each(|metrics| counted.add(&metrics.counters));
+                    metrics.iter().for_each(|metrics| counter_sums.add(&metrics.counters));
                 }
             }
-            Self::Inside(nodes, _) => {
+            Self::Embedded(nodes, _) => {
                 for node in nodes {
-                    node.metrics().await.iter().for_each(|metrics| counted.add(&metrics.counters));
+                    node.metrics().await.iter().for_each(|metrics| counter_sums.add(&metrics.counters));
                 }
             }
         }
-        counted
+        counter_sums
     }
 
     /// Shuts down the embedded cluster, if there is one.
     pub(super) async fn leave(self) -> Result<(), Failure> {
-        let Self::Inside(nodes, place) = self else { return Ok(()) };
+        let Self::Embedded(nodes, directory) = self else { return Ok(()) };
         // Followers first: the leader then has no target for a leadership transfer, and does not wait for one.
         for node in nodes.into_iter().rev() {
             node.shutdown().await.map_err(|fault| Failure::not_done(chain(&fault)))?;
         }
-        place.leave(true);
+        directory.leave(true);
         Ok(())
     }
 }

@@ -7,7 +7,7 @@ use tokio::task::JoinSet;
 use super::{Batch, Done};
 
 /// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
-pub(super) async fn put_all(
+pub(super) async fn put_batch(
     clerk: &Clerk,
     batch: Batch,
     if_absent: bool,

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::{End, HEAD_BYTES, Sink};
+use super::formats::{FileSummary, HEAD_BYTES, PairSink};
 use super::rows::{Cell, Row, Rows};
 
 const DELIMITERS: [u8; 4] = [b',', b';', b'\t', b'|'];
 /// Maximum number of lines with text above the header, such as a title or Excel's `sep=;`.
 const ABOVE_HEADER_MAX: usize = 10;
 /// A column with a word that starts so changes what a pair means.
-const ESSENTIAL: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
+const ESSENTIAL_COLUMN_PREFIXES: [&str; 5] = ["ttl", "expir", "lease", "timeout", "base64"];
 
 /// What the user says about a table.
 #[derive(Clone, Debug, Default, PartialEq, Eq, clap::Args)]
 #[group(skip)]
-pub(super) struct Layout {
+pub(super) struct TableLayout {
     /// In a table, the column of the keys: its name, or with --no-header its number. Default: key, or 1
     #[arg(long, value_name = "COLUMN")]
     pub(super) key_column: Option<String>,
@@ -29,11 +29,11 @@ pub(super) struct Layout {
     #[arg(long)]
     pub(super) no_header: bool,
     /// The character between a table's cells, or `tab`. Default: detected
-    #[arg(long, value_name = "CHAR", value_parser = delimiter)]
+    #[arg(long, value_name = "CHAR", value_parser = parse_delimiter)]
     pub(super) delimiter: Option<u8>,
 }
 
-fn delimiter(text: &str) -> Result<u8, &'static str> {
+fn parse_delimiter(text: &str) -> Result<u8, &'static str> {
     match text.as_bytes() {
         b"tab" | b"\\t" => Ok(b'\t'),
         [byte] if !b"\"\r\n".contains(byte) => Ok(*byte),
@@ -42,12 +42,12 @@ fn delimiter(text: &str) -> Result<u8, &'static str> {
 }
 
 /// The form in which names of columns are compared.
-fn name(text: &str) -> String {
+fn normalize_column_name(text: &str) -> String {
     text.trim_start_matches('\u{feff}').trim().trim_matches('"').to_lowercase()
 }
 
 /// The delimiter that Excel's first line `sep=;` announces.
-fn announced(head: &str) -> Option<u8> {
+fn announced_delimiter(head: &str) -> Option<u8> {
     let first = head.split(['\r', '\n']).next()?.trim_matches('"');
     let (word, rest) = first.split_once('=')?;
     let (delimiter, padding) = rest.as_bytes().split_first()?;
@@ -56,17 +56,17 @@ fn announced(head: &str) -> Option<u8> {
 }
 
 /// Whether a file that starts with `head` is a table, even if its first line looks like an assignment.
-pub(super) fn is_announced(head: &str) -> bool {
-    announced(head).is_some() && has_header(head)
+pub(super) fn has_sep_line_and_header(head: &str) -> bool {
+    announced_delimiter(head).is_some() && has_header(head)
 }
 
 /// Whether `line` may be a row.
-pub(super) fn begins(line: &str) -> bool {
+pub(super) fn may_be_row(line: &str) -> bool {
     line.bytes().any(|byte| DELIMITERS.contains(&byte))
 }
 
 pub(super) fn has_header(head: &str) -> bool {
-    Layout::default().dialect(head).is_ok()
+    TableLayout::default().dialect(head).is_ok()
 }
 
 /// How the cells are separated.
@@ -78,7 +78,7 @@ struct Dialect {
     is_aligned: bool,
 }
 
-impl Layout {
+impl TableLayout {
     pub(super) fn is_given(&self) -> bool {
         *self != Self::default()
     }
@@ -89,14 +89,15 @@ impl Layout {
 
     /// The names of the key's and the value's column.
     fn names(&self) -> [String; 2] {
-        [(&self.key_column, "key"), (&self.value_column, "value")]
-            .map(|(given, usual)| name(given.as_deref().filter(|_| !self.no_header).unwrap_or(usual)))
+        [(&self.key_column, "key"), (&self.value_column, "value")].map(|(given, usual)| {
+            normalize_column_name(given.as_deref().filter(|_| !self.no_header).unwrap_or(usual))
+        })
     }
 
     fn dialect(&self, head: &str) -> Result<Dialect, String> {
-        let known = self.delimiter.or(announced(head));
+        let known = self.delimiter.or(announced_delimiter(head));
         let delimiters = known.as_ref().map_or(&DELIMITERS[..], std::slice::from_ref);
-        let lines = head.split(['\r', '\n']).skip(usize::from(announced(head).is_some()));
+        let lines = head.split(['\r', '\n']).skip(usize::from(announced_delimiter(head).is_some()));
         let mut lines = lines.filter(|line| !line.trim().is_empty());
         if self.no_header {
             let first = lines.next().unwrap_or_default();
@@ -138,12 +139,14 @@ impl Dialect {
 fn is_header(cells: &[Cell], names: &[String; 2]) -> bool {
     // The length spares large values a copy.
     let has = |wanted: &String| {
-        cells.iter().any(|cell| cell.text.trim().len() < 4 * wanted.len() + 8 && name(&cell.text) == *wanted)
+        cells.iter().any(|cell| {
+            cell.text.trim().len() < 4 * wanted.len() + 8 && normalize_column_name(&cell.text) == *wanted
+        })
     };
     names.iter().all(has)
 }
 
-fn is_rule(cell: &Cell) -> bool {
+fn is_markdown_rule(cell: &Cell) -> bool {
     !cell.is_quoted && cell.text.chars().all(|char| " :-".contains(char))
 }
 
@@ -168,11 +171,11 @@ impl Columns {
     /// Adds a note about the columns that are not imported.
     fn of_header(
         header: &Row,
-        layout: &Layout,
+        layout: &TableLayout,
         is_aligned: bool,
         notes: &mut Vec<String>,
     ) -> Result<Self, String> {
-        let names: Vec<String> = header.cells.iter().map(|cell| name(&cell.text)).collect();
+        let names: Vec<String> = header.cells.iter().map(|cell| normalize_column_name(&cell.text)).collect();
         let find = |wanted: &str| match names.iter().filter(|name| *name == wanted).count() {
             0 | 1 => Ok(names.iter().position(|name| name == wanted)),
             _ => Err(format!("two columns are named `{wanted}`")),
@@ -190,7 +193,7 @@ impl Columns {
             words.any(|word| {
                 word == "for"
                     || word.ends_with("ttl")
-                    || ESSENTIAL.iter().any(|start| word.starts_with(start))
+                    || ESSENTIAL_COLUMN_PREFIXES.iter().any(|start| word.starts_with(start))
             })
         };
         if let Some(at) = others.iter().find(is_essential).filter(|_| !layout.names_columns()) {
@@ -215,7 +218,7 @@ impl Columns {
         Ok(Self { key, value, ttl, count, count_min, is_aligned })
     }
 
-    fn of_first_pair(row: &Row, layout: &Layout) -> Result<Self, String> {
+    fn of_first_pair(row: &Row, layout: &TableLayout) -> Result<Self, String> {
         let position = |given: &Option<String>, usual| match given {
             None => Ok(usual),
             Some(text) => text.parse().map(|number: NonZeroUsize| number.get() - 1).map_err(|_| {
@@ -228,7 +231,7 @@ impl Columns {
     }
 
     /// Whether the key or value has a blank at either end that no quotes show to be meant.
-    fn keeps_blank(&self, row: &Row) -> bool {
+    fn has_unquoted_edge_blank(&self, row: &Row) -> bool {
         let mut cells = [self.key, self.value].into_iter().filter_map(|at| row.cells.get(at));
         cells.any(|cell| !cell.is_quoted && cell.text.trim_ascii().len() < cell.text.len())
     }
@@ -270,7 +273,11 @@ impl Columns {
     }
 }
 
-pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> Result<End, String> {
+pub(super) fn read(
+    mut input: impl BufRead,
+    layout: &TableLayout,
+    sink: PairSink<'_>,
+) -> Result<FileSummary, String> {
     let mut head = Vec::new();
     let read = input.by_ref().take(HEAD_BYTES).read_to_end(&mut head);
     read.map_err(|error| format!("cannot be read: {error}"))?;
@@ -278,7 +285,7 @@ pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> 
     let text = String::from_utf8_lossy(head);
     let Dialect { delimiter, is_padded, is_aligned } = layout.dialect(&text)?;
     let mut rows = Rows::new(io::BufReader::new(head.chain(input)), delimiter, is_padded);
-    if announced(&text).is_some() {
+    if announced_delimiter(&text).is_some() {
         rows.next_row()?;
     }
 
@@ -304,14 +311,14 @@ pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> 
                     "is a header, where a pair should be: remove it; if it is a pair, import that one from JSON".into(),
                 ));
             }
-            Some(_) if delimiter == b'|' && row.cells.iter().all(is_rule) => {
+            Some(_) if delimiter == b'|' && row.cells.iter().all(is_markdown_rule) => {
                 return Err(at_line("is the rule of a Markdown table: save the table as CSV".into()));
             }
             Some(columns) => {
                 let has_rows =
                     |cell: &Cell| cell.text.lines().skip(1).any(|line| line.as_bytes().contains(&delimiter));
                 first_with_rows = first_with_rows.or(row.cells.iter().any(has_rows).then_some(line));
-                first_blank = first_blank.or(columns.keeps_blank(&row).then_some(line));
+                first_blank = first_blank.or(columns.has_unquoted_edge_blank(&row).then_some(line));
                 sink(columns.pair(row).map_err(at_line)?)?;
             }
         }
@@ -330,5 +337,5 @@ pub(super) fn read(mut input: impl BufRead, layout: &Layout, sink: Sink<'_>) -> 
     notes.extend(first_with_rows.map(|line| {
         format!("the quoted cell in line {line} holds further lines with the delimiter: if they are rows, its quotes are stray")
     }));
-    Ok(End { lines: rows.lines(), index: 0, notes })
+    Ok(FileSummary { lines: rows.lines(), index: 0, notes })
 }

@@ -37,7 +37,7 @@ impl Duplicates {
             return Ok(());
         }
         let Some((value, earlier)) = self.seen.insert(key, latest) else { return Ok(()) };
-        let (unit, line, key) = (format.unit(), pair.line, output::escape(&pair.key));
+        let (unit, line, key) = (format.position_unit(), pair.line, output::escape(&pair.key));
         if last_wins && self.replaced.len() < KEYS_MAX {
             self.replaced.insert(earlier);
             self.first.get_or_insert_with(|| {

@@ -17,7 +17,7 @@ use std::io::BufRead;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::Sink;
+use super::formats::PairSink;
 use super::text::Lines;
 
 /// The white space that all three skip after `export` and around `=`.
@@ -26,42 +26,42 @@ const BLANKS: [char; 5] = [' ', '\t', '\u{b}', '\u{c}', '\u{a0}'];
 const LINE_ENDS: [char; 4] = ['\n', '\r', '\u{2028}', '\u{2029}'];
 const QUOTES: [char; 2] = ['\'', '"'];
 /// The advice for a pair that no line of a `.env` file expresses.
-const OTHER_FORMAT: &str = "import this pair from CSV or JSON";
+const USE_OTHER_FORMAT: &str = "import this pair from CSV or JSON";
 
 /// Whether `line`, the first that is neither empty nor a comment, is meant as an assignment.
-pub(super) fn begins(line: &str) -> bool {
+pub(super) fn looks_like_assignment(line: &str) -> bool {
     line.split_once('=').is_some_and(|(name, _)| !name.contains([',', ';', '|', '"', ':', '<']))
 }
 
 /// Whether all three readers take `line` for one assignment.
 pub(super) fn is_assignment(line: &str) -> bool {
-    assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| value(rest).is_ok()))
+    split_assignment(line).is_ok_and(|parts| parts.is_some_and(|(_, rest)| parse_value(rest).is_ok()))
 }
 
 /// Returns the number of lines.
-pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<usize, String> {
+pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<usize, String> {
     let (mut lines, mut text) = (Lines::new(input), String::new());
-    while let Some(line) = lines.start(&mut text)? {
-        let refused = |doubt: Doubt| format!("line {line}: {}", doubt.words());
-        let Some((key, rest)) = assignment(&text).map_err(refused)? else { continue };
+    while let Some(line) = lines.start_record(&mut text)? {
+        let refused = |doubt: Disagreement| format!("line {line}: {}", doubt.to_text());
+        let Some((key, rest)) = split_assignment(&text).map_err(refused)? else { continue };
         let (key, start) = (key.into(), text.len() - rest.len());
         if let Some(quote) = rest.chars().next().filter(|first| QUOTES.contains(first)) {
             let mut searched = start + 1;
             while !text[searched..].contains(quote) {
                 searched = text.len();
-                if !lines.append(&mut text)? {
+                if !lines.append_line(&mut text)? {
                     return Err(format!("line {line}: a quote is not closed"));
                 }
             }
         }
-        let value = value(&text[start..]).map_err(refused)?.into();
+        let value = parse_value(&text[start..]).map_err(refused)?.into();
         sink(Pair { line, key, value, ttl: None, version: 0 })?;
     }
     Ok(lines.count())
 }
 
 /// What the three readers disagree on. A `String` is the value that the author is likely to have meant.
-enum Doubt {
+enum Disagreement {
     NoEqualsSign,
     Colon,
     Name,
@@ -76,17 +76,18 @@ enum Doubt {
     AfterQuote(String),
 }
 
-impl Doubt {
+impl Disagreement {
     /// Quotes no value: these files hold passwords, and messages end up in logs.
-    fn words(&self) -> String {
+    fn to_text(&self) -> String {
         let (what, advice) = match self {
             Self::NoEqualsSign => {
                 ("a line without `=`", "write KEY=VALUE, or start a comment with `#`".into())
             }
             Self::Colon => ("`KEY: VALUE`", "write KEY=VALUE".into()),
-            Self::Name => {
-                ("this key", format!("use only ASCII letters, digits, `_`, `.` and `-`, or {OTHER_FORMAT}"))
-            }
+            Self::Name => (
+                "this key",
+                format!("use only ASCII letters, digits, `_`, `.` and `-`, or {USE_OTHER_FORMAT}"),
+            ),
             Self::ByteOrderMark => ("a byte order mark after the first line", "remove it".into()),
             Self::LineEnd => (
                 "a carriage return or Unicode line separator inside a line",
@@ -99,26 +100,32 @@ impl Doubt {
             ),
             Self::Hash(meant) => (
                 "a `#` that does not follow a value and a space",
-                format!("write a comment as KEY=VALUE # … or KEY='' # …; to keep the `#`, {}", advice(meant)),
+                format!(
+                    "write a comment as KEY=VALUE # … or KEY='' # …; to keep the `#`, {}",
+                    quoting_advice(meant)
+                ),
             ),
             Self::Dollar(meant) => (
                 "expanding this `$`",
-                format!("write what the variable stands for; to keep the `$`, {}", advice(meant)),
+                format!("write what the variable stands for; to keep the `$`, {}", quoting_advice(meant)),
             ),
             Self::Backslash(meant) => {
-                ("this backslash between quotes", format!("use no escapes, and {}", advice(meant)))
+                ("this backslash between quotes", format!("use no escapes, and {}", quoting_advice(meant)))
             }
             Self::Backtick(meant) => (
                 "a value that starts with a backtick",
-                format!("quote with ' instead; to keep the backtick, {}", advice(meant)),
+                format!("quote with ' instead; to keep the backtick, {}", quoting_advice(meant)),
             ),
             Self::Space(meant) => (
                 "an invisible character at either end of a value",
-                format!("remove it; to keep it, {}", advice(meant)),
+                format!("remove it; to keep it, {}", quoting_advice(meant)),
             ),
             Self::AfterQuote(meant) => (
                 "text after a closing quote",
-                format!("close the quote at the end of the value; to keep the quotes, {}", advice(meant)),
+                format!(
+                    "close the quote at the end of the value; to keep the quotes, {}",
+                    quoting_advice(meant)
+                ),
             ),
         };
         format!("Docker Compose, python-dotenv and Node's dotenv disagree on {what}: {advice}")
@@ -126,24 +133,25 @@ impl Doubt {
 }
 
 /// How to write `meant` so that all three read it. Each way is tried before it is recommended.
-fn advice(meant: &str) -> &'static str {
+fn quoting_advice(meant: &str) -> &'static str {
     let ways = [
         (format!("'{meant}'"), "put the value in single quotes"),
         (meant.to_owned(), "write the value without quotes"),
         (format!("\"{}\"", meant.replace('\r', "\\r")), "put the value in double quotes"),
     ];
-    let mut working = ways.into_iter().filter(|(written, _)| value(written).is_ok_and(|read| read == meant));
-    working.next().map_or(OTHER_FORMAT, |(_, words)| words)
+    let mut working =
+        ways.into_iter().filter(|(written, _)| parse_value(written).is_ok_and(|read| read == meant));
+    working.next().map_or(USE_OTHER_FORMAT, |(_, advice)| advice)
 }
 
 /// Splits a line into its key, and the text from the value's first character on. `None`: an empty line, or a comment.
-fn assignment(line: &str) -> Result<Option<(&str, &str)>, Doubt> {
+fn split_assignment(line: &str) -> Result<Option<(&str, &str)>, Disagreement> {
     let line = line.trim_start_matches(is_space);
     if is_comment_or_empty(line)? {
         return Ok(None);
     }
     if line.starts_with('\u{feff}') {
-        return Err(Doubt::ByteOrderMark);
+        return Err(Disagreement::ByteOrderMark);
     }
     let exported = line.strip_prefix("export").filter(|rest| rest.starts_with([' ', '\t']));
     let line = exported.map_or(line, |rest| rest.trim_start_matches(BLANKS));
@@ -152,11 +160,11 @@ fn assignment(line: &str) -> Result<Option<(&str, &str)>, Doubt> {
     let rest = rest.trim_start_matches(BLANKS);
     match rest.strip_prefix('=') {
         // JavaScript drops the key `__proto__`.
-        Some(_) if key.is_empty() || key == "__proto__" => Err(Doubt::Name),
+        Some(_) if key.is_empty() || key == "__proto__" => Err(Disagreement::Name),
         Some(value) => Ok(Some((key, value.trim_start_matches(BLANKS)))),
-        None if rest.starts_with(": ") => Err(Doubt::Colon),
-        None if rest.contains('=') => Err(Doubt::Name),
-        None => Err(Doubt::NoEqualsSign),
+        None if rest.starts_with(": ") => Err(Disagreement::Colon),
+        None if rest.contains('=') => Err(Disagreement::Name),
+        None => Err(Disagreement::NoEqualsSign),
     }
 }
 
@@ -165,73 +173,73 @@ fn is_space(char: char) -> bool {
     char.is_whitespace() && char != '\u{85}' && !LINE_ENDS.contains(&char)
 }
 
-fn is_comment_or_empty(text: &str) -> Result<bool, Doubt> {
+fn is_comment_or_empty(text: &str) -> Result<bool, Disagreement> {
     let text = text.trim_end_matches(['\r', '\n']);
-    if text.starts_with('#') { one_line(text).map(|_| true) } else { Ok(text.is_empty()) }
+    if text.starts_with('#') { strip_line_end(text).map(|_| true) } else { Ok(text.is_empty()) }
 }
 
 /// `text` without its line end.
-fn one_line(text: &str) -> Result<&str, Doubt> {
+fn strip_line_end(text: &str) -> Result<&str, Disagreement> {
     let text = text.trim_end_matches(['\r', '\n']);
-    if text.contains(LINE_ENDS) { Err(Doubt::LineEnd) } else { Ok(text) }
+    if text.contains(LINE_ENDS) { Err(Disagreement::LineEnd) } else { Ok(text) }
 }
 
 /// `text` reaches from the value's first character to the end of its last line.
-fn value(text: &str) -> Result<String, Doubt> {
+fn parse_value(text: &str) -> Result<String, Disagreement> {
     let Some(quote) = text.chars().next().filter(|first| QUOTES.contains(first)) else {
-        return unquoted(one_line(text)?);
+        return parse_unquoted(strip_line_end(text)?);
     };
-    let whole = || Doubt::AfterQuote(text.trim_end().to_owned());
+    let whole = || Disagreement::AfterQuote(text.trim_end().to_owned());
     let (inside, after) = text[1..].split_once(quote).ok_or_else(whole)?;
     if inside.ends_with('\\') {
         let (inside, _) = text[1..].rsplit_once(quote).ok_or_else(whole)?;
-        return Err(Doubt::Backslash(without_escapes(inside, quote)));
+        return Err(Disagreement::Backslash(without_escapes(inside, quote)));
     }
     if !is_comment_or_empty(after.trim_start_matches(is_space))? {
         return Err(whole());
     }
     if inside.contains('\r') {
-        return Err(Doubt::CarriageReturnInQuotes);
+        return Err(Disagreement::CarriageReturnInQuotes);
     }
-    if quote == '"' { double_quoted(inside) } else { single_quoted(inside) }
+    if quote == '"' { parse_double_quoted(inside) } else { parse_single_quoted(inside) }
 }
 
-fn unquoted(text: &str) -> Result<String, Doubt> {
+fn parse_unquoted(text: &str) -> Result<String, Disagreement> {
     let uncommented = text.split_once(" #").map_or(text, |(value, _)| value);
     let value = uncommented.trim_end_matches(is_space);
     let is_space_to_some =
         |char: char| char.is_whitespace() || matches!(char, '\u{1c}'..='\u{1f}' | '\u{feff}');
     if value.starts_with('`') {
-        Err(Doubt::Backtick(value.into()))
+        Err(Disagreement::Backtick(value.into()))
     } else if value.contains('#') {
-        Err(Doubt::Hash(value.into()))
+        Err(Disagreement::Hash(value.into()))
     } else if has_variable(value) {
-        Err(Doubt::Dollar(value.into()))
+        Err(Disagreement::Dollar(value.into()))
     } else if value.starts_with(is_space_to_some) || value.ends_with(is_space_to_some) {
-        Err(Doubt::Space(value.into()))
+        Err(Disagreement::Space(value.into()))
     } else {
         Ok(value.into())
     }
 }
 
-fn single_quoted(inside: &str) -> Result<String, Doubt> {
+fn parse_single_quoted(inside: &str) -> Result<String, Disagreement> {
     if inside.contains("\\\\") {
-        Err(Doubt::Backslash(inside.into()))
+        Err(Disagreement::Backslash(inside.into()))
     } else if inside.split_once("${").is_some_and(|(_, rest)| rest.contains('}')) {
-        Err(Doubt::Dollar(inside.into()))
+        Err(Disagreement::Dollar(inside.into()))
     } else {
         Ok(inside.into())
     }
 }
 
 /// `\n` and `\r` are the escapes that all three know. A backslash that none of them takes for an escape is kept.
-fn double_quoted(inside: &str) -> Result<String, Doubt> {
+fn parse_double_quoted(inside: &str) -> Result<String, Disagreement> {
     let mut escaped = inside.match_indices('\\').map(|(at, _)| &inside[at + 1..]);
     if escaped.any(|rest| rest.starts_with(['\\', '\'', '$', '0', 'a', 'b', 'f', 't', 'v'])) {
-        return Err(Doubt::Backslash(without_escapes(inside, '"')));
+        return Err(Disagreement::Backslash(without_escapes(inside, '"')));
     }
     let value = inside.replace("\\n", "\n").replace("\\r", "\r");
-    if has_variable(&value) { Err(Doubt::Dollar(value)) } else { Ok(value) }
+    if has_variable(&value) { Err(Disagreement::Dollar(value)) } else { Ok(value) }
 }
 
 /// Whether Compose expands something in `text`. Its names ignore case, so the long s and the Kelvin sign are letters too.

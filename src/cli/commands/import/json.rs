@@ -8,15 +8,15 @@ use raftmap::lines::pairs::{Foreign, ForeignExport, Pair};
 use serde::de::{self, DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 use serde_json::value::RawValue;
 
-use super::formats::{Bounded, Format, Options, Sink};
+use super::formats::{BoundedReader, Format, Options, PairSink};
 
 /// Reads the document, or a list of pairs in it.
 struct Reader<'a, 'b> {
     format: Format,
     options: &'a Options,
     export: ForeignExport,
-    sink: Sink<'b>,
-    /// See [`Bounded`].
+    sink: PairSink<'b>,
+    /// See [`BoundedReader`].
     read: &'a Cell<usize>,
     pairs: usize,
     /// The sink's error, kept separate from parse errors.
@@ -28,7 +28,7 @@ pub(super) fn read(
     format: Format,
     mut input: impl BufRead,
     options: &Options,
-    sink: Sink<'_>,
+    sink: PairSink<'_>,
 ) -> Result<usize, String> {
     let mut head = Vec::new();
     let mark = "\u{feff}".as_bytes();
@@ -39,7 +39,8 @@ pub(super) fn read(
         .map_err(|error| format!("cannot be read: {error}"))?;
     let input = head.strip_prefix(mark).unwrap_or(&head).chain(input);
     let read = Cell::new(0);
-    let mut document = serde_json::Deserializer::from_reader(BufReader::new(Bounded { input, read: &read }));
+    let mut document =
+        serde_json::Deserializer::from_reader(BufReader::new(BoundedReader { input, read: &read }));
     let mut reader = Reader {
         format,
         options,
@@ -71,7 +72,7 @@ impl Reader<'_, '_> {
         if self.stopped.is_some() { Err(E::custom("stopped")) } else { Ok(()) }
     }
 
-    fn members_of_etcd<'de, A: MapAccess<'de>>(&mut self, mut members: A) -> Result<(), A::Error> {
+    fn read_etcd_members<'de, A: MapAccess<'de>>(&mut self, mut members: A) -> Result<(), A::Error> {
         let mut count = None::<u64>;
         while let Some(name) = members.next_key::<String>()? {
             match name.as_str() {
@@ -101,7 +102,7 @@ impl Reader<'_, '_> {
 }
 
 /// A string is its text; a number or a boolean stays as it is written.
-fn value_of(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
+fn json_value_bytes(key: &str, value: &RawValue) -> Result<Vec<u8>, String> {
     let what = match value.get().bytes().next() {
         Some(b'"') => {
             return serde_json::from_str::<String>(value.get())
@@ -127,10 +128,10 @@ impl<'de> Visitor<'de> for &mut Reader<'_, '_> {
 
     fn visit_map<A: MapAccess<'de>>(self, mut members: A) -> Result<(), A::Error> {
         if self.format == Format::Etcd {
-            return self.members_of_etcd(members);
+            return self.read_etcd_members(members);
         }
         while let Some((key, value)) = members.next_entry::<String, Box<RawValue>>()? {
-            self.put(value_of(&key, &value).map(|value| (key.into(), value)))?;
+            self.put(json_value_bytes(&key, &value).map(|value| (key.into(), value)))?;
         }
         Ok(())
     }

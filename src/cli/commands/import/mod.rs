@@ -20,19 +20,19 @@ use raftmap::lines::pairs::Pair;
 use serde_json::json;
 use tokio::sync::{mpsc, oneshot};
 
-use self::batches::{has_changed_cluster, put_all};
-use self::formats::{End, Format, Options};
-use self::versions::{Versions, inserted_at};
-use crate::cli::args::cluster::Cluster;
-use crate::cli::args::files::Text;
+use self::batches::{has_changed_cluster, put_batch};
+use self::formats::{FileSummary, Format, Options};
+use self::versions::{LogAdvancer, insert_version};
+use crate::cli::args::cluster::ClusterArgs;
+use crate::cli::args::files::TextReader;
 use crate::cli::exit::{Exit, Failure, Outcome};
 use crate::cli::terminal::output::{self, Style};
 use crate::cli::terminal::progress::{Progress, StatusLine};
 
 /// Maximum pairs per batch.
-const AT_ONCE: usize = 256;
+const BATCH_MAX: usize = 256;
 /// Bytes of keys and values at which a batch is sent.
-const BYTES_AT_ONCE: usize = 4 << 20;
+const BATCH_BYTES: usize = 4 << 20;
 
 const HELP: &str = "\
 FILE is the output of `raftmap export` or `raftmap scan --json-lines`, or one of the other formats, optionally gzipped. Existing \
@@ -64,7 +64,7 @@ pub(crate) struct Args {
     #[arg(long, value_enum)]
     format: Option<Format>,
     #[command(flatten)]
-    layout: csv::Layout,
+    layout: csv::TableLayout,
     /// Accept keys with an etcd lease, with Consul flags or from several Consul namespaces, dropping those
     #[arg(long)]
     lossy: bool,
@@ -84,7 +84,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ENTRIES", default_value_t = 1_000_000)]
     max_advance: u64,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 type Batch = BTreeMap<Vec<u8>, Pair>;
@@ -92,7 +92,7 @@ type Batch = BTreeMap<Vec<u8>, Pair>;
 /// The input, ready to be put.
 struct Source {
     format: Format,
-    input: Text,
+    input: TextReader,
     /// See [`duplicates::Duplicates::replaced`].
     replaced: BTreeSet<usize>,
 }
@@ -107,8 +107,8 @@ struct Done {
 /// Checks the file, then puts it batch by batch.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let clerk = args.cluster.connect()?;
-    let mut versions = Versions::new(&clerk, args.cluster.writable_key(), args.max_advance);
-    let source = args.checked(&clerk, &mut versions).await?;
+    let mut versions = LogAdvancer::new(&clerk, args.cluster.writable_key(), args.max_advance);
+    let source = args.validate_and_reopen(&clerk, &mut versions).await?;
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);
     let mut done = Done::default();
@@ -116,46 +116,46 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let mut first = 1;
     while let Some(batch) = batches.recv().await {
         // Before the pairs are put, so that no concurrent `insert` can replace one of them.
-        let inserted: Vec<u64> = batch.values().filter_map(inserted_at).collect();
+        let inserted: Vec<u64> = batch.values().filter_map(insert_version).collect();
         let passed = async {
-            versions.check_reach(inserted.iter().copied().max()).await?;
-            versions.pass(inserted, &mut progress).await.map_err(not_put)
+            versions.check_can_advance_to(inserted.iter().copied().max()).await?;
+            versions.advance_past(inserted, &mut progress).await.map_err(log_advance_failure)
         };
-        passed.await.map_err(|failure| halfway(failure, &done, Some(first)))?;
+        passed.await.map_err(|failure| with_resume_hint(failure, &done, Some(first)))?;
         let last = batch.values().map(|pair| pair.line).max().unwrap_or(0);
-        if let Err((line, error)) = put_all(&clerk, batch, args.if_absent, &mut done).await {
+        if let Err((line, error)) = put_batch(&clerk, batch, args.if_absent, &mut done).await {
             if has_changed_cluster(&clerk, &error).await {
                 // No `--from-line`: the earlier lines went into the old cluster.
                 let failure = Failure::from(raftmap::Error::ClusterChanged);
                 return Err(failure.and("import the whole file again").with_exit(Exit::Unknown));
             }
-            let failure = Failure::from(error).and(&format!("that is {} {line}", format.unit()));
-            return Err(halfway(failure, &done, Some(line)));
+            let failure = Failure::from(error).and(&format!("that is {} {line}", format.position_unit()));
+            return Err(with_resume_hint(failure, &done, Some(line)));
         }
         first = last + 1;
-        progress.tell(|| format!("{} pairs", done.put + done.kept));
+        progress.report_if_due(|| format!("{} pairs", done.put + done.kept));
     }
     let end = end.await.unwrap_or_else(|_| Err("cannot be read: its reader has ended".into()));
-    let end = end.map_err(|why| halfway(args.refused(why), &done, Some(first)))?;
+    let end = end.map_err(|why| with_resume_hint(args.invalid_input(why), &done, Some(first)))?;
     let inserts_behind = versions.is_behind();
-    let passed = versions.pass(vec![end.index], &mut progress).await;
-    passed.map_err(|error| halfway(not_put(error), &done, None))?;
+    let passed = versions.advance_past(vec![end.index], &mut progress).await;
+    passed.map_err(|error| with_resume_hint(log_advance_failure(error), &done, None))?;
     drop(progress);
-    let missing = versions.missing();
+    let missing = versions.missing_entries();
     if let Some(entries) = missing {
         let risk = match inserts_behind {
             true => "`insert` may sort before imported keys and replace them, and fencing tokens may repeat",
             false => "versions and fencing tokens may repeat",
         };
-        output::note(&format!(
+        output::print_note(&format!(
             "raftmap: this cluster's log is {entries} entries behind the exporting cluster's, so {risk}: {}",
-            versions::remedy(entries)
+            versions::advice_for_gap(entries)
         ));
     }
     // If closing fails, the session expires.
     let _expires = clerk.close_session().await;
     let Done { put, kept } = done;
-    let words = || match args.if_absent {
+    let message = || match args.if_absent {
         true => format!("{put} pairs put, {kept} were there"),
         false => format!("{put} pairs put"),
     };
@@ -163,12 +163,12 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         Some(entries) => json!({ "put": put, "kept": kept, "log_behind": entries }),
         None => json!({ "put": put, "kept": kept }),
     };
-    style.print(words, object)?;
+    style.print(message, object)?;
     Ok(Exit::Done)
 }
 
 /// The entries that advance the log change no key, so even an unknown outcome counts as not done.
-fn not_put(error: raftmap::Error) -> Failure {
+fn log_advance_failure(error: raftmap::Error) -> Failure {
     match error {
         raftmap::Error::Unknown(_) => Failure::not_done("the log was not advanced: no answer came in time"),
         error => Failure::from(error).and("the log was not advanced").with_exit(Exit::NotDone),
@@ -195,12 +195,12 @@ impl Args {
         if self.file == Path::new("-") { "standard input".into() } else { self.file.display().to_string() }
     }
 
-    fn refused(&self, what: impl std::fmt::Display) -> Failure {
+    fn invalid_input(&self, what: impl std::fmt::Display) -> Failure {
         Failure::usage(format!("{}: {what}", self.name()))
     }
 
     fn note(&self, what: &str) {
-        output::note(&format!("raftmap: {}: {what}", self.name()));
+        output::print_note(&format!("raftmap: {}: {what}", self.name()));
     }
 
     /// Reads on a separate thread, one batch ahead. Pairs between the last full batch and an error are dropped. If a batch has a
@@ -208,7 +208,7 @@ impl Args {
     fn read_in_batches(
         &self,
         Source { format, input, replaced }: Source,
-    ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<End, String>>) {
+    ) -> (mpsc::Receiver<Batch>, oneshot::Receiver<Result<FileSummary, String>>) {
         let ((sender, batches), (ended, end)) = (mpsc::channel(1), oneshot::channel());
         let (options, from_line, if_absent) = (self.options(), self.from_line, self.if_absent);
         // Detached: the thread may still be blocked on a pipe when the command ends.
@@ -221,7 +221,7 @@ impl Args {
                     bytes += pair.key.len() + pair.value.len();
                     batch.insert(pair.key.clone(), pair);
                 }
-                if batch.len() < AT_ONCE && bytes < BYTES_AT_ONCE {
+                if batch.len() < BATCH_MAX && bytes < BATCH_BYTES {
                     return Ok(());
                 }
                 bytes = 0;
@@ -234,7 +234,7 @@ impl Args {
 }
 
 /// Adds the progress so far to the failure of a partial import. `line` is where to resume.
-fn halfway(failure: Failure, done: &Done, line: Option<usize>) -> Failure {
+fn with_resume_hint(failure: Failure, done: &Done, line: Option<usize>) -> Failure {
     let there = done.put + done.kept;
     if there == 0 {
         return failure;

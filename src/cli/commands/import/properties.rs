@@ -4,15 +4,15 @@ use std::io::BufRead;
 
 use raftmap::lines::pairs::Pair;
 
-use super::formats::{End, Sink};
+use super::formats::{FileSummary, PairSink};
 use super::text::Lines;
 
 const BLANKS: [char; 3] = [' ', '\t', '\u{c}'];
 const SEPARATORS: [char; 2] = ['=', ':'];
 
-pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<End, String> {
+pub(super) fn read(input: impl BufRead, sink: PairSink<'_>) -> Result<FileSummary, String> {
     let (mut lines, mut text, mut first_unlike_env) = (Lines::new(input), String::new(), None);
-    while let Some(line) = lines.start(&mut text)? {
+    while let Some(line) = lines.start_record(&mut text)? {
         let text = text.trim_start_matches(BLANKS).trim_end_matches(['\r', '\n']);
         if text.contains(['\r', '\0', '\u{feff}']) {
             return Err(format!(
@@ -46,7 +46,7 @@ pub(super) fn read(input: impl BufRead, sink: Sink<'_>) -> Result<End, String> {
     let note = first_unlike_env.map(|line| {
         format!("quotes, ` #` and blanks at the end stay in a value, as in Java, first in line {line}; --format env removes them")
     });
-    Ok(End { lines: lines.count(), index: 0, notes: note.into_iter().collect() })
+    Ok(FileSummary { lines: lines.count(), index: 0, notes: note.into_iter().collect() })
 }
 
 /// `None` for any other escape: Java reads `C:\temp` with a tab, which its author hardly meant.

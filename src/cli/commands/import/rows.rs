@@ -6,11 +6,11 @@
 use std::io::BufRead;
 
 use super::formats::RECORD_BYTES_MAX;
-use super::text::{not_utf8, too_long};
+use super::text::{not_utf8_message, too_long_message};
 
 /// Maximum cells in a row; a spreadsheet has no more columns.
 const CELLS_MAX: usize = 16_384;
-const QUOTING: &str = "put the whole cell in double quotes, and double each quote inside it";
+const QUOTING_ADVICE: &str = "put the whole cell in double quotes, and double each quote inside it";
 
 pub(super) struct Cell {
     pub(super) text: String,
@@ -60,7 +60,7 @@ impl<R: BufRead> Rows<R> {
             return Ok(None);
         }
         let mut cells = vec![self.cell()?];
-        while self.skip(self.delimiter)? {
+        while self.consume_if(self.delimiter)? {
             if cells.len() == CELLS_MAX {
                 return Err(format!("line {}: has more than {CELLS_MAX} cells", self.first));
             }
@@ -71,17 +71,19 @@ impl<R: BufRead> Rows<R> {
     }
 
     fn cell(&mut self) -> Result<Cell, String> {
-        while self.is_padded && self.skip(b' ')? {}
+        while self.is_padded && self.consume_if(b' ')? {}
         let (mut bytes, delimiter, line) = (Vec::new(), self.delimiter, self.line);
         let ends_cell = |byte| byte == delimiter || byte == b'\r' || byte == b'\n';
-        let is_quoted = self.skip(b'"')?;
+        let is_quoted = self.consume_if(b'"')?;
         if is_quoted {
             self.read_quoted(&mut bytes)?;
             if !self.peek()?.is_none_or(ends_cell) {
                 return Err(match self.line {
-                    last if last == line => format!("line {line}: has text after a closing quote: {QUOTING}"),
+                    last if last == line => {
+                        format!("line {line}: has text after a closing quote: {QUOTING_ADVICE}")
+                    }
                     last => format!(
-                        "line {line}: a double quote is not closed before the next one in line {last}: {QUOTING}"
+                        "line {line}: a double quote is not closed before the next one in line {last}: {QUOTING_ADVICE}"
                     ),
                 });
             }
@@ -98,17 +100,17 @@ impl<R: BufRead> Rows<R> {
                 "line {line}: has a NUL byte: was UTF-16 appended to the file? Save it as UTF-8"
             ));
         }
-        Ok(Cell { text: String::from_utf8(bytes).map_err(|_| not_utf8(line))?, is_quoted })
+        Ok(Cell { text: String::from_utf8(bytes).map_err(|_| not_utf8_message(line))?, is_quoted })
     }
 
     /// Reads from after the opening quote to after the closing one.
     fn read_quoted(&mut self, bytes: &mut Vec<u8>) -> Result<(), String> {
         loop {
             self.read_until(|byte| byte == b'"', bytes)?;
-            if !self.skip(b'"')? {
-                return Err(format!("line {}: a double quote is not closed: {QUOTING}", self.line));
+            if !self.consume_if(b'"')? {
+                return Err(format!("line {}: a double quote is not closed: {QUOTING_ADVICE}", self.line));
             }
-            if !self.skip(b'"')? {
+            if !self.consume_if(b'"')? {
                 break;
             }
             bytes.push(b'"');
@@ -122,12 +124,12 @@ impl<R: BufRead> Rows<R> {
     /// Several carriage returns before a line feed end one line: a program on Windows may write two.
     fn end_row(&mut self) -> Result<(), String> {
         let mut returns = 0;
-        while self.skip(b'\r')? {
+        while self.consume_if(b'\r')? {
             returns += 1;
         }
-        let is_mac = !self.skip(b'\n')? && self.peek()?.is_some();
+        let is_mac = !self.consume_if(b'\n')? && self.peek()?.is_some();
         if !*self.has_mac_line_ends.get_or_insert(is_mac) && is_mac {
-            return Err(format!("line {}: has a carriage return inside: {QUOTING}", self.line));
+            return Err(format!("line {}: has a carriage return inside: {QUOTING_ADVICE}", self.line));
         }
         self.line += if is_mac { returns } else { 1 };
         Ok(())
@@ -145,11 +147,11 @@ impl<R: BufRead> Rows<R> {
             self.input.consume(length);
             self.bytes += length;
         }
-        Err(too_long(self.first))
+        Err(too_long_message(self.first))
     }
 
     /// Consumes the next byte if it is `byte`.
-    fn skip(&mut self, byte: u8) -> Result<bool, String> {
+    fn consume_if(&mut self, byte: u8) -> Result<bool, String> {
         let is_next = self.peek()? == Some(byte);
         self.input.consume(usize::from(is_next));
         Ok(is_next)

@@ -23,33 +23,33 @@ impl<R: BufRead> Lines<R> {
     }
 
     /// Replaces `record` with the next line, and returns its number. `None` at the end of the input.
-    pub(super) fn start(&mut self, record: &mut String) -> Result<Option<usize>, String> {
+    pub(super) fn start_record(&mut self, record: &mut String) -> Result<Option<usize>, String> {
         record.clear();
         self.first = self.count + 1;
-        Ok(self.append(record)?.then_some(self.first))
+        Ok(self.append_line(record)?.then_some(self.first))
     }
 
     /// Appends the next line to `record`, with its line end. `false` at the end of the input.
-    pub(super) fn append(&mut self, record: &mut String) -> Result<bool, String> {
+    pub(super) fn append_line(&mut self, record: &mut String) -> Result<bool, String> {
         let (number, room) = (self.count + 1, RECORD_BYTES_MAX.saturating_sub(record.len()));
         let mut line = Vec::new();
         let read = self.input.by_ref().take(room as u64).read_until(b'\n', &mut line);
         match read.map_err(|error| format!("line {number}: cannot be read: {error}"))? {
-            length if length == room => return Err(too_long(self.first)),
+            length if length == room => return Err(too_long_message(self.first)),
             0 => return Ok(false),
             _ => self.count = number,
         }
-        let line = String::from_utf8(line).map_err(|_| not_utf8(number))?;
+        let line = String::from_utf8(line).map_err(|_| not_utf8_message(number))?;
         record.push_str(line.strip_prefix('\u{feff}').filter(|_| number == 1).unwrap_or(&line));
         Ok(true)
     }
 }
 
-pub(super) fn too_long(line: usize) -> String {
+pub(super) fn too_long_message(line: usize) -> String {
     format!("line {line}: is longer than {RECORD_BYTES_MAX} bytes: is a quote not closed?")
 }
 
-pub(super) fn not_utf8(line: usize) -> String {
+pub(super) fn not_utf8_message(line: usize) -> String {
     format!(
         "line {line}: is not UTF-8: save the file with that encoding, or convert it, as with `iconv -f WINDOWS-1252 -t UTF-8`"
     )

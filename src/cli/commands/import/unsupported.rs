@@ -17,7 +17,7 @@ const SIGNATURES: &[(&[u8], &str)] = &[
     (b"\"ClusterID\" :", "is what `etcdctl -w fields` prints: use `-w json`"),
 ];
 
-fn by_kind(kind: &Kind) -> Option<String> {
+fn advice_by_kind(kind: &Kind) -> Option<String> {
     let advice = match kind {
         Kind::Backup => "`raftmap export --from` converts it to JSON lines",
         Kind::PartOfDirectory => "`raftmap export --from` converts the data directory to JSON lines",
@@ -30,7 +30,7 @@ fn by_kind(kind: &Kind) -> Option<String> {
 }
 
 /// Why no format can read a file that starts with `head`, whatever its name.
-pub(super) fn by_content(head: &[u8]) -> Option<String> {
+pub(super) fn advice_by_content(head: &[u8]) -> Option<String> {
     let has = |part: &[u8]| head.windows(part.len()).any(|window| window == part);
     if head.starts_with(b"PK\x03\x04")
         && (has(b"xl/workbook") || has(b"xl/worksheets") || has(b"opendocument.spreadsheet"))
@@ -43,11 +43,13 @@ pub(super) fn by_content(head: &[u8]) -> Option<String> {
     // An error without a length is a character that `head` cuts off.
     let is_binary = has_codes && std::str::from_utf8(head).is_err_and(|error| error.error_len().is_some());
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
-    known.or_else(|| by_kind(&Kind::of_head(head))).or_else(|| (is_binary || is_wide).then(|| BINARY.into()))
+    known
+        .or_else(|| advice_by_kind(&Kind::of_head(head)))
+        .or_else(|| (is_binary || is_wide).then(|| BINARY.into()))
 }
 
 /// The same for a file whose name, in lower case, promises a format with another grammar.
-pub(super) fn by_name(name: &str) -> Option<&'static str> {
+pub(super) fn advice_by_file_name(name: &str) -> Option<&'static str> {
     match name.rsplit_once('.')?.1 {
         "yaml" | "yml" => Some(YAML),
         "toml" | "ini" => Some(TOML),
@@ -56,7 +58,7 @@ pub(super) fn by_name(name: &str) -> Option<&'static str> {
 }
 
 /// The same by the first line that is neither empty nor a comment.
-pub(super) fn by_first_line(line: &str) -> Option<&'static str> {
+pub(super) fn advice_by_first_line(line: &str) -> Option<&'static str> {
     let is_name = |text: &str| {
         text.starts_with(char::is_alphabetic)
             && text.chars().all(|char| char.is_alphanumeric() || "_.-/ ".contains(char))

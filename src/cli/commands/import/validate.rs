@@ -9,23 +9,23 @@ use raftmap::lines::pairs::Pair;
 use raftmap::{Clerk, Limits};
 
 use super::duplicates::Duplicates;
-use super::formats::{self, End, Format};
-use super::versions::{Versions, inserted_at};
+use super::formats::{self, FileSummary, Format};
+use super::versions::{LogAdvancer, insert_version};
 use super::{Args, Source};
-use crate::cli::args::files::{self, Text};
+use crate::cli::args::files::{self, TextReader};
 use crate::cli::exit::{Exit, Failure};
 use crate::cli::terminal::progress::{Progress, StatusLine};
 
 impl Args {
     /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
-    fn spool(&self, format: Format, head: &[u8], rest: &mut Text) -> Result<Option<File>, Failure> {
+    fn spool(&self, format: Format, head: &[u8], rest: &mut TextReader) -> Result<Option<File>, Failure> {
         if format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head)) {
             return Ok(None);
         }
         let copy = tempfile::tempfile()
             .and_then(|mut file| io::copy(&mut head.chain(rest), &mut file).map(|_| Some(file)));
         copy.map_err(|error| {
-            self.refused(format!(
+            self.invalid_input(format!(
                 "cannot be read into a temporary file in {}: {error}",
                 std::env::temp_dir().display()
             ))
@@ -33,16 +33,16 @@ impl Args {
     }
 
     /// Validates the whole input, then reopens it.
-    pub(super) async fn checked(
+    pub(super) async fn validate_and_reopen(
         &self,
         clerk: &Clerk,
-        versions: &mut Versions<'_>,
+        versions: &mut LogAdvancer<'_>,
     ) -> Result<Source, Failure> {
         let given = self.given_format()?;
-        let unreadable = |error: io::Error| self.refused(format!("cannot be opened: {error}"));
-        let mut input = files::open(&self.file).map_err(unreadable)?;
-        let head = formats::head(&mut input).map_err(unreadable)?;
-        let format = Format::of(given, &self.file, &head).map_err(|why| self.refused(why))?;
+        let unreadable = |error: io::Error| self.invalid_input(format!("cannot be opened: {error}"));
+        let mut input = files::open_text(&self.file).map_err(unreadable)?;
+        let head = formats::read_head(&mut input).map_err(unreadable)?;
+        let format = Format::of(given, &self.file, &head).map_err(|why| self.invalid_input(why))?;
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
         let copy = if is_pipe { self.spool(format, &head, &mut input)? } else { None };
         if is_pipe && copy.is_none() {
@@ -52,8 +52,8 @@ impl Args {
         let again = || match &copy {
             Some(file) => file
                 .try_clone()
-                .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as Text)),
-            None => files::open(&self.file),
+                .and_then(|mut file| file.rewind().map(|()| Box::new(BufReader::new(file)) as TextReader)),
+            None => files::open_text(&self.file),
         };
         let limits = match clerk.limits().await {
             // Version 0.1.0 does not report its limits: a violation shows only when the pair is put.
@@ -64,7 +64,7 @@ impl Args {
         let checked = self.check(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (end, inserted) = checked?;
         limits?;
-        versions.check_reach(inserted).await?;
+        versions.check_can_advance_to(inserted).await?;
         end.notes.iter().chain(&duplicates.note()).for_each(|note| self.note(note));
         Ok(Source { format, input: again().map_err(unreadable)?, replaced: duplicates.replaced })
     }
@@ -76,12 +76,13 @@ impl Args {
         input: impl BufRead,
         limits: &Limits,
         duplicates: &mut Duplicates,
-    ) -> Result<(End, Option<u64>), Failure> {
-        let (unit, mut progress, mut inserted) = (format.unit(), Progress::new(StatusLine::new()), None);
+    ) -> Result<(FileSummary, Option<u64>), Failure> {
+        let (unit, mut progress, mut inserted) =
+            (format.position_unit(), Progress::new(StatusLine::new()), None);
         let (rights, mut exit) = (self.cluster.rights(), Exit::Usage);
         let end = format.read(input, &self.options(), &mut |pair| {
             let Pair { line, ref key, ref value, .. } = pair;
-            progress.tell(|| format!("checking {unit} {line}"));
+            progress.report_if_due(|| format!("checking {unit} {line}"));
             if line < self.from_line {
                 return Ok(());
             }
@@ -91,13 +92,13 @@ impl Args {
                 let key = String::from_utf8_lossy(key);
                 return Err(format!("{unit} {line}: permission denied: this certificate does not allow writing the key {key:?}"));
             }
-            inserted = inserted.max(inserted_at(&pair));
+            inserted = inserted.max(insert_version(&pair));
             let fits = limits.check_key(key).and(limits.check_value(value.len() as u64));
             fits.map_err(|error| format!("{unit} {line}: {error}"))
         });
-        let end = end.map_err(|why| self.refused(why).with_exit(exit))?;
+        let end = end.map_err(|why| self.invalid_input(why).with_exit(exit))?;
         if self.from_line > end.lines + 1 {
-            Err(self.refused(format!("has no {unit} {}", self.from_line)))
+            Err(self.invalid_input(format!("has no {unit} {}", self.from_line)))
         } else {
             Ok((end, inserted))
         }

@@ -12,13 +12,13 @@ use crate::cli::exit::Failure;
 use crate::cli::terminal::progress::Progress;
 
 /// Maximum number of entries in flight.
-const AT_ONCE: u64 = 256;
+const BATCH_MAX: u64 = 256;
 
 /// The most entries that an operator is advised to write. A restore skips 2^32 indexes, which would take days.
 const ADVISED_MAX: u64 = 100_000_000;
 
 /// What to do about a log that is `entries` behind the versions of an import.
-pub(super) fn remedy(entries: u64) -> String {
+pub(super) fn advice_for_gap(entries: u64) -> String {
     const RESTORE: &str = "use `raftmap backup` and `raftmap restore`, which keep versions";
     match entries {
         ..=ADVISED_MAX => format!("import again with --max-advance {entries}, or {RESTORE}"),
@@ -27,7 +27,7 @@ pub(super) fn remedy(entries: u64) -> String {
 }
 
 /// Tracks the versions seen in an import, and the index that the log has reached.
-pub(super) struct Versions<'a> {
+pub(super) struct LogAdvancer<'a> {
     clerk: &'a Clerk,
     /// The key that the entries name. The client must have the right to write it.
     key: Vec<u8>,
@@ -41,13 +41,13 @@ pub(super) struct Versions<'a> {
     wanted: u64,
 }
 
-impl<'a> Versions<'a> {
+impl<'a> LogAdvancer<'a> {
     pub(super) fn new(clerk: &'a Clerk, key: Vec<u8>, allowance: u64) -> Self {
         Self { clerk, key, allowance, is_off: allowance == 0, reached: 0, wanted: 0 }
     }
 
     /// Refuses a key that `insert` created at a version the log cannot be advanced to: a later `insert` could overwrite it.
-    pub(super) async fn check_reach(&mut self, inserted: Option<u64>) -> Result<(), Failure> {
+    pub(super) async fn check_can_advance_to(&mut self, inserted: Option<u64>) -> Result<(), Failure> {
         let Some(version) = inserted.filter(|version| !self.is_off && *version > self.reached) else {
             return Ok(());
         };
@@ -57,13 +57,17 @@ impl<'a> Versions<'a> {
             entries => Err(Failure::not_done(format!(
                 "keys were made by `insert` {entries} log entries ahead of this cluster, where `insert` would sort before them and \
                  could replace them: {}; --max-advance 0 takes them as they are",
-                remedy(entries)
+                advice_for_gap(entries)
             ))),
         }
     }
 
     /// Advances the log to the highest of `versions` that the allowance is enough for.
-    pub(super) async fn pass(&mut self, versions: Vec<u64>, progress: &mut Progress) -> raftmap::Result<()> {
+    pub(super) async fn advance_past(
+        &mut self,
+        versions: Vec<u64>,
+        progress: &mut Progress,
+    ) -> raftmap::Result<()> {
         self.wanted = versions.iter().copied().fold(self.wanted, u64::max);
         if !self.is_behind() || versions.is_empty() {
             return Ok(());
@@ -72,9 +76,9 @@ impl<'a> Versions<'a> {
         let limit = self.reached.saturating_add(self.allowance);
         let target = versions.into_iter().filter(|version| *version <= limit).max().unwrap_or(0);
         while self.reached < target {
-            progress.tell(|| format!("advancing the log, at entry {} of {target}", self.reached));
-            let entries = (target - self.reached).min(AT_ONCE);
-            write_entries(self.clerk, &self.key, entries).await?;
+            progress.report_if_due(|| format!("advancing the log, at entry {} of {target}", self.reached));
+            let entries = (target - self.reached).min(BATCH_MAX);
+            write_no_op_entries(self.clerk, &self.key, entries).await?;
             self.reached += entries;
             self.allowance -= entries;
         }
@@ -83,17 +87,17 @@ impl<'a> Versions<'a> {
 
     /// Whether any version seen so far is beyond the end of the log.
     pub(super) fn is_behind(&self) -> bool {
-        self.missing().is_some()
+        self.missing_entries().is_some()
     }
 
     /// How many more entries the log needs to pass every version seen so far.
-    pub(super) fn missing(&self) -> Option<u64> {
+    pub(super) fn missing_entries(&self) -> Option<u64> {
         self.wanted.checked_sub(self.reached).filter(|entries| *entries > 0)
     }
 }
 
 /// Writes no-op entries: a compare-and-put with an impossible version takes an entry and changes nothing, in every release.
-async fn write_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap::Result<()> {
+async fn write_no_op_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap::Result<()> {
     let mut writes = JoinSet::new();
     for _ in 0..entries {
         let (clerk, key) = (clerk.clone(), key.to_vec());
@@ -103,12 +107,12 @@ async fn write_entries(clerk: &Clerk, key: &[u8], entries: u64) -> raftmap::Resu
 }
 
 /// The version at which `insert` created this pair's key. A zero-padded number has the same form, but is rarely that low.
-pub(super) fn inserted_at(pair: &Pair) -> Option<u64> {
-    version_in(&pair.key).filter(|version| *version <= pair.version)
+pub(super) fn insert_version(pair: &Pair) -> Option<u64> {
+    version_in_key(&pair.key).filter(|version| *version <= pair.version)
 }
 
 /// The version in a key of the form that `insert` makes: a prefix, the version in 16 hexadecimal digits, and the step in 3.
-fn version_in(key: &[u8]) -> Option<u64> {
+fn version_in_key(key: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(key.last_chunk::<19>()?).ok()?;
     // No log reaches 2^48 entries, so keys that end in a hash are not mistaken for inserted ones.
     if !digits.starts_with("0000") || !digits.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f')) {
@@ -123,14 +127,14 @@ mod tests {
 
     #[test]
     fn the_gap_of_a_restore_is_not_to_be_written() {
-        assert!(remedy(2_000_000).contains("--max-advance 2000000"));
-        assert!(!remedy((1 << 32) + 415).contains("--max-advance"));
+        assert!(advice_for_gap(2_000_000).contains("--max-advance 2000000"));
+        assert!(!advice_for_gap((1 << 32) + 415).contains("--max-advance"));
     }
 
     #[test]
     fn only_keys_of_the_form_of_inserted_ones_have_a_version() {
-        assert_eq!(version_in(b"jobs/00000000000001af002"), Some(0x1af));
-        assert_eq!(version_in(b"\xff0000000100000007000"), Some((1 << 32) + 7));
+        assert_eq!(version_in_key(b"jobs/00000000000001af002"), Some(0x1af));
+        assert_eq!(version_in_key(b"\xff0000000100000007000"), Some((1 << 32) + 7));
         for key in [
             "",
             "jobs/1",
@@ -139,7 +143,7 @@ mod tests {
             "00000000000001AF002",
             "000000000000001éf02",
         ] {
-            assert_eq!(version_in(key.as_bytes()), None, "{key}");
+            assert_eq!(version_in_key(key.as_bytes()), None, "{key}");
         }
     }
 }

@@ -18,42 +18,42 @@ use crate::cli::terminal::signals::{self, Signal};
 /// Polling interval for the remaining descendants. Only direct children raise SIGCHLD.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-const BEFORE_SUSPENSION: Duration = Duration::from_millis(100);
+const SUSPEND_DELAY: Duration = Duration::from_millis(100);
 
 /// A watchdog script that waits for EOF on stdin, which happens only if this process gets SIGKILL. It then kills the command
 /// (`$0`) and every process that inherited the environment variable `$1`.
-const GUARDIAN: &str = r#"read -r _; kill -s KILL "$0"
+const WATCHDOG_SCRIPT: &str = r#"read -r _; kill -s KILL "$0"
 for round in 1 2 3 4 5; do
     for file in $(grep -lF "$1" /proc/[0-9]*/environ); do id=${file#/proc/}; kill -s KILL "${id%/*}"; done
 done"#;
 
-pub(super) struct Job {
+pub(super) struct ProcessTree {
     command: Child,
-    guardian: Child,
+    watchdog: Child,
     child_ended: unix::Signal,
     /// The descendants that this process had before the command, such as the `tee` of `> >(tee log)`.
     inherited: Vec<u32>,
 }
 
-impl Job {
-    pub(super) fn start(words: &[OsString], token: u64) -> io::Result<Self> {
-        let (program, arguments) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
+impl ProcessTree {
+    pub(super) fn start(command_line: &[OsString], token: u64) -> io::Result<Self> {
+        let (program, arguments) = command_line.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         #[cfg(target_os = "linux")]
         rustix::process::set_child_subreaper(Some(rustix::process::getpid()))?;
         let child_ended = unix::signal(SignalKind::child())?;
         let inherited = with_descendants(vec![std::process::id()], &mut children_by_parent());
         // A unique name, so that a nested `raftmap lock` does not overwrite the variable.
-        let mark = format!("RAFTMAP_LOCK_{:016x}", crate::cli::random::fresh_seed());
+        let mark = format!("RAFTMAP_LOCK_{:016x}", crate::cli::random::random_seed());
         let mut command = Command::new(program);
         command.args(arguments).env("RAFTMAP_TOKEN", token.to_string()).env(&mark, "held");
         let command = command.kill_on_drop(true).spawn()?;
         let id = command.id().ok_or(io::ErrorKind::NotFound)?;
-        let mut guardian = Command::new("/bin/sh");
-        guardian.args(["-c", GUARDIAN, &id.to_string(), &mark]).process_group(0);
-        let guardian = guardian.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
-        let guardian = guardian
+        let mut watchdog = Command::new("/bin/sh");
+        watchdog.args(["-c", WATCHDOG_SCRIPT, &id.to_string(), &mark]).process_group(0);
+        let watchdog = watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let watchdog = watchdog
             .map_err(|error| io::Error::other(format!("cannot start /bin/sh as its watchdog: {error}")))?;
-        Ok(Self { command, guardian, child_ended, inherited })
+        Ok(Self { command, watchdog, child_ended, inherited })
     }
 
     /// Waits for the command itself to exit.
@@ -77,7 +77,7 @@ impl Job {
             let _or_a_child_ended = tokio::time::timeout(pause, self.child_ended.recv()).await;
             pause = (pause * 2).min(Duration::from_secs(1));
         }
-        self.guardian.start_kill()?;
+        self.watchdog.start_kill()?;
         Ok(status)
     }
 
@@ -95,7 +95,7 @@ impl Job {
     /// not renewed while this process is stopped.
     pub(super) async fn suspend(&self) {
         // An editor restores the terminal before it suspends itself.
-        tokio::time::sleep(BEFORE_SUSPENSION).await;
+        tokio::time::sleep(SUSPEND_DELAY).await;
         // The second round catches processes forked during the first.
         (0..2).for_each(|_| self.send_to_all(Signal::STOP));
         let _is_there = signals::send(std::process::id(), Signal::STOP);
@@ -113,7 +113,7 @@ impl Job {
     pub(super) fn processes(&self) -> Vec<u32> {
         let (mut children, own) = (children_by_parent(), std::process::id());
         let is_orphan = |id: &u32| {
-            ![self.command.id(), self.guardian.id()].contains(&Some(*id)) && !self.inherited.contains(id)
+            ![self.command.id(), self.watchdog.id()].contains(&Some(*id)) && !self.inherited.contains(id)
         };
         let runs = |id: &u32| {
             let reaped = Pid::from_raw(id.cast_signed()).map(|id| waitpid(Some(id), WaitOptions::NOHANG));
@@ -146,7 +146,7 @@ fn children_by_parent() -> BTreeMap<u32, Vec<u32>> {
     for entry in std::fs::read_dir("/proc").into_iter().flatten().flatten() {
         let Some(id) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
         let stat = std::fs::read(entry.path().join("stat")).unwrap_or_default();
-        parent_in(&String::from_utf8_lossy(&stat))
+        parent_pid_in_stat(&String::from_utf8_lossy(&stat))
             .into_iter()
             .for_each(|parent| children.entry(parent).or_default().push(id));
     }
@@ -154,7 +154,7 @@ fn children_by_parent() -> BTreeMap<u32, Vec<u32>> {
 }
 
 /// The name in `ID (NAME) STATE PARENT …` may hold anything.
-fn parent_in(stat: &str) -> Option<u32> {
+fn parent_pid_in_stat(stat: &str) -> Option<u32> {
     stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
 }
 
@@ -164,8 +164,8 @@ mod tests {
 
     #[test]
     fn a_name_cannot_pass_for_the_parent() {
-        assert_eq!(parent_in("7 (sh) S 5 7 7 0"), Some(5));
-        assert_eq!(parent_in("7 (a) S 1 (b) R 6 7"), Some(6));
-        assert_eq!(parent_in(""), None);
+        assert_eq!(parent_pid_in_stat("7 (sh) S 5 7 7 0"), Some(5));
+        assert_eq!(parent_pid_in_stat("7 (a) S 1 (b) R 6 7"), Some(6));
+        assert_eq!(parent_pid_in_stat(""), None);
     }
 }

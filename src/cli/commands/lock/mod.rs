@@ -11,17 +11,17 @@ use std::time::Duration;
 
 use raftmap::{Lease, Lock};
 
-use self::job::Job;
-use crate::cli::args::cluster::Cluster;
+use self::job::ProcessTree;
+use crate::cli::args::cluster::ClusterArgs;
 use crate::cli::args::duration;
-use crate::cli::exit::{Code, Exit, Failure};
+use crate::cli::exit::{Exit, Failure, ProcessCode};
 use crate::cli::terminal::output;
-use crate::cli::terminal::signals::{self, Relay, Signal};
+use crate::cli::terminal::signals::{self, Signal, SignalRelay};
 
 /// The maximum delay between SIGTERM and SIGKILL, and the timeout for releasing the lock.
-const GRACE: Duration = Duration::from_secs(5);
+const GRACE_PERIOD: Duration = Duration::from_secs(5);
 /// A longer wait is reported on stderr.
-const QUIET: Duration = Duration::from_secs(1);
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(1);
 
 const HELP: &str = "\
 The command gets a fencing token in RAFTMAP_TOKEN, higher than that of every earlier holder. A lease alone gives no mutual \
@@ -60,7 +60,7 @@ pub(crate) struct Args {
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 fn parse_ttl(text: &str) -> Result<Duration, String> {
@@ -73,18 +73,20 @@ fn parse_ttl(text: &str) -> Result<Duration, String> {
 
 impl Args {
     /// Acquires the lock, runs the command, and releases the lock.
-    pub(crate) async fn run(self) -> Result<Code, Failure> {
+    pub(crate) async fn run(self) -> Result<ProcessCode, Failure> {
         let name = self.name.as_bytes();
         if name.is_empty() {
             return Err(Failure::usage("the lock's name is empty"));
         }
-        let mut relay = Relay::new().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
-        let Some(lock) = self.take(&mut relay).await? else {
-            output::note(&format!("raftmap: another client holds `{}`", output::escape(name)));
+        let mut relay =
+            SignalRelay::new().map_err(|error| Failure::not_done(format!("cannot start: {error}")))?;
+        let Some(lock) = self.acquire(&mut relay).await? else {
+            output::print_note(&format!("raftmap: another client holds `{}`", output::escape(name)));
             return Ok(Exit::No.into());
         };
-        let ended = self.run_under(&lock, &mut relay).await;
-        let _expires_otherwise = tokio::time::timeout(GRACE.min(lock.valid_for()), lock.release()).await;
+        let ended = self.run_while_held(&lock, &mut relay).await;
+        let _expires_otherwise =
+            tokio::time::timeout(GRACE_PERIOD.min(lock.valid_for()), lock.release()).await;
         let program = output::escape(self.command.first().map_or(&[][..], |program| program.as_bytes()));
         match ended {
             Ok(Some(status)) => Ok(status.into()),
@@ -96,7 +98,7 @@ impl Args {
     }
 
     /// Acquires the lock. `None` if another client holds it for longer than this command waits.
-    async fn take(&self, relay: &mut Relay) -> Result<Option<Lock>, Failure> {
+    async fn acquire(&self, relay: &mut SignalRelay) -> Result<Option<Lock>, Failure> {
         let stopped = |signal: Signal| {
             Failure::not_done(format!("{} came before the lock was acquired", signals::name(signal)))
         };
@@ -106,42 +108,43 @@ impl Args {
             signal = relay.next_stop() => return Err(stopped(signal)),
         };
         let given_up = tokio::select! {
-            lock = self.turn(&lease) => return Ok(lock?),
+            lock = self.wait_for_lock(&lease) => return Ok(lock?),
             () = tokio::time::sleep(self.wait.unwrap_or_default()), if self.wait.is_some() => Ok(None),
             signal = relay.next_stop() => Err(stopped(signal)),
         };
-        let _expires_otherwise = tokio::time::timeout(GRACE, lease.release_all()).await;
+        let _expires_otherwise = tokio::time::timeout(GRACE_PERIOD, lease.release_all()).await;
         given_up
     }
 
-    async fn turn(&self, lease: &Lease) -> raftmap::Result<Option<Lock>> {
+    async fn wait_for_lock(&self, lease: &Lease) -> raftmap::Result<Option<Lock>> {
         let name = self.name.as_bytes();
         if self.at_once {
             return lease.try_lock(name).await;
         }
         let lock = lease.lock(name);
         tokio::pin!(lock);
-        if let Ok(lock) = tokio::time::timeout(QUIET, &mut lock).await {
+        if let Ok(lock) = tokio::time::timeout(WAIT_NOTICE_DELAY, &mut lock).await {
             return lock.map(Some);
         }
-        output::note(&format!("raftmap: waiting for the lock `{}`", output::escape(name)));
+        output::print_note(&format!("raftmap: waiting for the lock `{}`", output::escape(name)));
         lock.await.map(Some)
     }
 
     /// Returns the command's exit status, or `None` if the lock was lost first. All its processes have exited on return.
-    async fn run_under(&self, lock: &Lock, relay: &mut Relay) -> io::Result<Option<ExitStatus>> {
+    async fn run_while_held(&self, lock: &Lock, relay: &mut SignalRelay) -> io::Result<Option<ExitStatus>> {
         let long_enough = tokio::time::sleep(self.at_least.unwrap_or_default());
         // Before the command starts: an uncaught SIGTSTP would stop this process alone, and the command would outlive the lease.
-        let suspends = Relay::of(signals::SUSPENDS.into_iter())?;
-        let (mut job, grace) = (Job::start(&self.command, lock.token())?, GRACE.min(self.ttl / 10));
+        let suspends = SignalRelay::of(signals::SUSPEND_SIGNALS.into_iter())?;
+        let (mut job, grace) =
+            (ProcessTree::start(&self.command, lock.token())?, GRACE_PERIOD.min(self.ttl / 10));
         let ended = tokio::select! {
             ended = supervise(&mut job, lock, relay, suspends) => Some(ended?),
-            () = expires_within(lock, grace) => None,
+            () = wait_until_expiry_within(lock, grace) => None,
         };
         let Some((status, was_stopped)) = ended else {
             job.send_to_all(Signal::TERM);
             if tokio::time::timeout(grace, job.wait_for_all()).await.is_err() {
-                output::note(
+                output::print_note(
                     "raftmap: the lock is lost, and the command has not ended at SIGTERM: killing it",
                 );
                 job.kill().await?;
@@ -159,12 +162,12 @@ impl Args {
 
 /// Forwards signals until the command and all its descendants have exited. Returns its status, and whether it was told to stop.
 async fn supervise(
-    job: &mut Job,
+    job: &mut ProcessTree,
     lock: &Lock,
-    relay: &mut Relay,
-    mut suspends: Relay,
+    relay: &mut SignalRelay,
+    mut suspends: SignalRelay,
 ) -> io::Result<(ExitStatus, bool)> {
-    let (mut stop, mut last, mut has_ended, mut has_said) = (None, None::<Signal>, false, false);
+    let (mut stop, mut last, mut has_ended, mut has_reported) = (None, None::<Signal>, false, false);
     loop {
         let waiting = async { if has_ended { job.wait_for_all().await } else { job.wait().await } };
         tokio::select! {
@@ -178,10 +181,10 @@ async fn supervise(
                 stop.into_iter().for_each(|signal| job.send_to_all(signal));
             }
             signal = relay.next() => {
-                (stop, last) = (signals::STOPS.contains(&signal).then_some(signal).or(stop), Some(signal));
+                (stop, last) = (signals::STOP_SIGNALS.contains(&signal).then_some(signal).or(stop), Some(signal));
                 if has_ended {
                     job.send_to_all(signal);
-                } else if !signals::is_typed(signal) {
+                } else if !signals::came_from_keyboard(signal) {
                     job.send_to_command(signal);
                 }
             }
@@ -193,10 +196,10 @@ async fn supervise(
                 }
                 job.send_to_all(Signal::CONT);
             }
-            () = tokio::time::sleep(QUIET), if has_ended && !has_said => {
-                has_said = true;
+            () = tokio::time::sleep(WAIT_NOTICE_DELAY), if has_ended && !has_reported => {
+                has_reported = true;
                 let left: Vec<String> = job.processes().iter().map(u32::to_string).collect();
-                output::note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
+                output::print_note(&format!("raftmap: the command has ended; the lock is held until its processes {} have exited", left.join(", ")));
             }
         }
     }
@@ -204,7 +207,7 @@ async fn supervise(
 
 /// Returns when the lock is lost, or will be within `time` unless a late renewal arrives. The lease's own margin covers clock
 /// drift.
-async fn expires_within(lock: &Lock, time: Duration) {
+async fn wait_until_expiry_within(lock: &Lock, time: Duration) {
     while let Some(left) = lock.valid_for().checked_sub(time) {
         if tokio::time::timeout(left, lock.lost()).await.is_ok() {
             return;

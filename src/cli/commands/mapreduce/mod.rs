@@ -10,8 +10,8 @@ use raftmap::mapreduce::{self, Error, Job, Program, Progress, Workers};
 use raftmap::{Address, Clerk, ClusterUuid, ConnectOptions};
 use tokio::sync::watch;
 
-use self::node::OwnNode;
-use crate::cli::args::commas::{Items, items};
+use self::node::JobNode;
+use crate::cli::args::commas::{CommaList, comma_separated};
 use crate::cli::args::members::parse_server;
 use crate::cli::args::{duration, size, standalone};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
@@ -40,9 +40,9 @@ Examples:
   raftmap mapreduce run --map ./map.py --reduce ./reduce.py --reducers 4 --out results logs/*";
 
 /// How long to wait for a standalone node that was just started.
-const FIND_MAX: Duration = Duration::from_secs(1);
+const STANDALONE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the workers get to release their tasks after a stop signal.
-const LEAVE_MAX: Duration = Duration::from_secs(5);
+const WORKER_STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Command {
@@ -56,10 +56,10 @@ pub(crate) enum Command {
 
 /// How to reach a cluster. Without servers, `run` starts its own node, and the other subcommands use the standalone node.
 #[derive(Debug, clap::Args)]
-struct Cluster {
+struct ClusterArgs {
     /// Node addresses, separated by commas; a subset is enough
-    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
-    servers: Vec<Items<Address>>,
+    #[arg(long, env = "RAFTMAP_SERVERS", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server))]
+    servers: Vec<CommaList<Address>>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
@@ -107,7 +107,7 @@ pub(crate) struct Run {
     resources: Resources,
     /// Without servers, the job has a node of its own in OUT
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
     /// The input files
     #[arg(required = true, value_name = "FILE")]
     files: Vec<PathBuf>,
@@ -129,7 +129,7 @@ pub(crate) struct Work {
     #[command(flatten)]
     resources: Resources,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, clap::Args)]
@@ -139,7 +139,7 @@ pub(crate) struct Status {
     #[arg(long, value_name = "NAME")]
     job: Option<String>,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 fn parse_memory(text: &str) -> Result<u64, String> {
@@ -149,11 +149,11 @@ fn parse_memory(text: &str) -> Result<u64, String> {
     }
 }
 
-impl Cluster {
+impl ClusterArgs {
     fn connect(&self) -> Result<Clerk, Failure> {
         let options = ConnectOptions { identity: self.identity.clone() };
         let servers = match self.servers.as_slice() {
-            [] => vec![standalone::find(FIND_MAX)?.into()],
+            [] => vec![standalone::wait_for_address(STANDALONE_TIMEOUT)?.into()],
             servers => servers.concat(),
         };
         Ok(crate::cli::args::cluster::connect(&servers, &options, self.cluster_id)?.with_one_cluster())
@@ -180,14 +180,15 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             let (workers, updates) = args.resources.workers();
             let program = match args.map.zip(args.reduce) {
                 Some((map, reduce)) => Program::commands(map, reduce),
-                None => mapreduce::commands_of(&clerk, &args.job).await.map_err(refused)?,
+                None => mapreduce::commands_of(&clerk, &args.job).await.map_err(to_failure)?,
             };
-            follow(updates, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers)).await
+            run_with_progress(updates, &workers, style, mapreduce::join(&clerk, &args.job, program, &workers))
+                .await
         }
         Command::Status(args) => {
             let jobs =
-                mapreduce::status(&args.cluster.connect()?, args.job.as_deref()).await.map_err(refused)?;
-            style.print(|| view::table(&jobs), || view::objects(&jobs))?;
+                mapreduce::status(&args.cluster.connect()?, args.job.as_deref()).await.map_err(to_failure)?;
+            style.print(|| view::jobs_table(&jobs), || view::jobs_json(&jobs))?;
             Ok(Exit::Done)
         }
     }
@@ -202,18 +203,24 @@ impl Run {
         let (mut workers, updates) = self.resources.workers();
         if !self.cluster.servers.is_empty() {
             let clerk = self.cluster.connect()?;
-            return follow(updates, &workers, style, mapreduce::run(&clerk, &job, program, &workers)).await;
+            return run_with_progress(
+                updates,
+                &workers,
+                style,
+                mapreduce::run(&clerk, &job, program, &workers),
+            )
+            .await;
         }
         if self.cluster.cluster_id.is_some() {
             return Err(Failure::usage(
                 "--cluster-id needs --servers: without them the job has a node of its own",
             ));
         }
-        let node = OwnNode::start(&job).await?;
+        let node = JobNode::start(&job).await?;
         workers.alone = true;
         let ended = tokio::select! {
-            ended = follow(updates, &workers, style, mapreduce::run(node.clerk(), &job, program, &workers)) => ended,
-            failure = node.failed() => Err(failure),
+            ended = run_with_progress(updates, &workers, style, mapreduce::run(node.clerk(), &job, program, &workers)) => ended,
+            failure = node.wait_for_failure() => Err(failure),
         };
         node.stop().await;
         ended
@@ -221,40 +228,43 @@ impl Run {
 }
 
 /// Shows a job's progress until it finishes or a stop signal arrives.
-async fn follow(
+async fn run_with_progress(
     updates: watch::Receiver<Progress>,
     workers: &Workers,
     style: Style,
     job: impl Future<Output = Result<Progress, Error>>,
 ) -> Outcome {
-    let asked = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
+    let stop_signal = signals::stop_signal_future().map_err(|error| Failure::not_done(chain(&error)))?;
     let (begun, status_line, mut job) = (Instant::now(), StatusLine::new(), std::pin::pin!(job));
     let ended = tokio::select! {
         ended = &mut job => ended,
         never = view::show_progress(updates, status_line) => match never {},
-        signal = asked => {
+        signal = stop_signal => {
             status_line.clear();
-            signals::end_at_once();
+            signals::exit_on_stop_signal();
             workers.stop();
-            let _cut_off = tokio::time::timeout(LEAVE_MAX, job).await;
+            let _cut_off = tokio::time::timeout(WORKER_STOP_TIMEOUT, job).await;
             return Err(Failure::not_done(format!("stopped by {signal}: run the same command again to resume the job")));
         }
     };
     status_line.clear();
-    let progress = ended.map_err(refused)?;
-    signals::end_at_once();
-    style.print(|| view::end(&progress, begun.elapsed()), || view::end_json(&progress, begun.elapsed()))?;
+    let progress = ended.map_err(to_failure)?;
+    signals::exit_on_stop_signal();
+    style.print(
+        || view::summary_text(&progress, begun.elapsed()),
+        || view::summary_json(&progress, begun.elapsed()),
+    )?;
     Ok(Exit::Done)
 }
 
-fn refused(error: Error) -> Failure {
-    let words = chain(&error);
+fn to_failure(error: Error) -> Failure {
+    let message = chain(&error);
     match error {
-        Error::Refused(_) => Failure::usage(words),
-        Error::NoJob(_) | Error::Failed { .. } => Failure::new(Exit::No, words),
-        Error::Damaged(_) => Failure::new(Exit::Storage, words),
+        Error::Refused(_) => Failure::usage(message),
+        Error::NoJob(_) | Error::Failed { .. } => Failure::new(Exit::No, message),
+        Error::Damaged(_) => Failure::new(Exit::Storage, message),
         // Even if the last write's outcome is unknown, the job can be resumed.
-        Error::File { .. } | Error::Map(_) => Failure::not_done(words),
-        _ => Failure::not_done(words),
+        Error::File { .. } | Error::Map(_) => Failure::not_done(message),
+        _ => Failure::not_done(message),
     }
 }

@@ -18,7 +18,7 @@ pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: 
     let (mut printed, mut printed_at) = (String::new(), None::<Instant>);
     while updates.changed().await.is_ok() {
         let progress = updates.borrow_and_update().clone();
-        let text = words(&progress);
+        let text = progress_text(&progress);
         if status_line.is_enabled {
             let (maps, reduces) = (&progress.maps, &progress.reduces);
             status_line.show_with_bar(
@@ -27,14 +27,14 @@ pub(super) async fn show_progress(mut updates: Receiver<Progress>, status_line: 
                 &text,
             );
         } else if text != printed && printed_at.is_none_or(|at| at.elapsed() >= LINE_INTERVAL) {
-            output::note(&format!("raftmap: {text}"));
+            output::print_note(&format!("raftmap: {text}"));
             (printed, printed_at) = (text, Some(Instant::now()));
         }
     }
     std::future::pending().await
 }
 
-fn words(progress: &Progress) -> String {
+fn progress_text(progress: &Progress) -> String {
     let part = |name: &str, tally: &Tally| match tally.under_way {
         0 => format!("{name} {}/{}", tally.done, tally.all),
         some => format!("{name} {}/{}, {some} under way", tally.done, tally.all),
@@ -45,7 +45,7 @@ fn words(progress: &Progress) -> String {
 }
 
 /// The summary of a finished job.
-pub(super) fn end(progress: &Progress, took: Duration) -> String {
+pub(super) fn summary_text(progress: &Progress, took: Duration) -> String {
     let results = match progress.reduces.all {
         1 => format!("{}/mr-out-0", progress.out),
         all => format!("{}/mr-out-0 … mr-out-{}", progress.out, all - 1),
@@ -59,11 +59,11 @@ pub(super) fn end(progress: &Progress, took: Duration) -> String {
             }
         };
     }
-    format!("{results}\n{} in {:.1} s", words(progress), took.as_secs_f64())
+    format!("{results}\n{} in {:.1} s", progress_text(progress), took.as_secs_f64())
 }
 
-pub(super) fn end_json(progress: &Progress, took: Duration) -> Value {
-    let mut object = object(progress);
+pub(super) fn summary_json(progress: &Progress, took: Duration) -> Value {
+    let mut object = job_json(progress);
     object["before"] = progress.before.into();
     object["changed"] = progress.changed.into();
     object["seconds"] = ((took.as_secs_f64() * 1_000.0).round() / 1_000.0).into();
@@ -71,14 +71,14 @@ pub(super) fn end_json(progress: &Progress, took: Duration) -> Value {
 }
 
 /// One row per job. For a single job, also lists the worker of each task.
-pub(super) fn table(jobs: &[Progress]) -> String {
+pub(super) fn jobs_table(jobs: &[Progress]) -> String {
     let row = |job: &Progress| {
         let again = job.maps.given_again + job.reduces.given_again;
         let of = |tally: &Tally| format!("{}/{}", tally.done, tally.all);
         let under_way = (job.maps.under_way + job.reduces.under_way).to_string();
         vec![
             job.name.clone(),
-            stage(job).into(),
+            stage_name(job).into(),
             of(&job.maps),
             of(&job.reduces),
             under_way,
@@ -86,23 +86,23 @@ pub(super) fn table(jobs: &[Progress]) -> String {
         ]
     };
     let heading = ["job", "state", "map", "reduce", "under way", "reassigned"];
-    let mut text = output::table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
+    let mut text = output::format_table(&heading, &jobs.iter().map(row).collect::<Vec<_>>(), 2);
     if let [job] = jobs {
         for hand in &job.hands {
             text.push_str(&format!("\n{}: {}", hand.task, hand.by));
         }
-        if let Stage::Failed(said) = &job.stage {
-            text.push_str(&format!("\n{said}"));
+        if let Stage::Failed(error) = &job.stage {
+            text.push_str(&format!("\n{error}"));
         }
     }
     text
 }
 
-pub(super) fn objects(jobs: &[Progress]) -> Value {
+pub(super) fn jobs_json(jobs: &[Progress]) -> Value {
     json!({ "jobs": jobs.iter().map(object).collect::<Vec<_>>() })
 }
 
-fn stage(job: &Progress) -> &'static str {
+fn stage_name(job: &Progress) -> &'static str {
     match job.stage {
         Stage::Running => "running",
         Stage::Failed(_) => "failed",
@@ -111,14 +111,14 @@ fn stage(job: &Progress) -> &'static str {
     }
 }
 
-fn object(job: &Progress) -> Value {
+fn job_json(job: &Progress) -> Value {
     let tally = |tally: &Tally| json!({ "all": tally.all, "done": tally.done, "under_way": tally.under_way });
     let hands = job.hands.iter().map(|hand| json!({ "task": hand.task, "by": hand.by }));
-    let said = if let Stage::Failed(said) = &job.stage { said.clone().into() } else { Value::Null };
+    let error = if let Stage::Failed(error) = &job.stage { error.clone().into() } else { Value::Null };
     json!({
         "job": job.name,
-        "state": stage(job),
-        "said": said,
+        "state": stage_name(job),
+        "said": error,
         "out": job.out,
         "map": tally(&job.maps),
         "reduce": tally(&job.reduces),

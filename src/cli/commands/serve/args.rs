@@ -8,9 +8,9 @@ use std::time::Duration;
 use raftmap::{Address, NodeConfig, NodeOptions, Repair, redis};
 
 use crate::cli::args::address::parse_address;
-use crate::cli::args::commas::{Items, items};
+use crate::cli::args::commas::{CommaList, comma_separated};
 use crate::cli::args::members::parse_server;
-use crate::cli::args::size::{self, Bound};
+use crate::cli::args::size::{self, SizeLimit};
 use crate::cli::args::{duration, members, standalone};
 use crate::cli::exit::{Failure, chain};
 use crate::cli::terminal::systemd;
@@ -57,13 +57,13 @@ pub(crate) struct Args {
     #[arg(long, env = "RAFTMAP_LISTEN", value_name = "IP:PORT", value_parser = parse_address)]
     listen: Option<SocketAddr>,
     /// All initial members, including this one. Without --join, a quorum of them with empty data directories bootstraps a cluster
-    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = items(members::parse))]
+    #[arg(long, env = "RAFTMAP_PEERS", value_name = "ID=HOST:PORT,…", value_parser = comma_separated(members::parse))]
     #[arg(requires_all = ["id", "dir", "listen"])]
-    peers: Vec<Items<(u64, Address)>>,
+    peers: Vec<CommaList<(u64, Address)>>,
     /// Addresses of members: this node joins their cluster, or waits for `raftmap init`, and never bootstraps by itself
-    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = items(parse_server))]
+    #[arg(long, env = "RAFTMAP_JOIN", value_name = "HOST:PORT,…", value_parser = comma_separated(parse_server))]
     #[arg(requires_all = ["id", "dir", "listen"])]
-    join: Vec<Items<Address>>,
+    join: Vec<CommaList<Address>>,
     /// The address at which members and clients reach this node. Default: its own entry in --peers, or --listen
     #[arg(long, env = "RAFTMAP_ADVERTISE", value_name = "HOST:PORT", value_parser = parse_server)]
     advertise: Option<Address>,
@@ -93,28 +93,28 @@ pub(crate) struct Args {
     /// Size limit of the log: at three quarters of it a snapshot is taken and the log is compacted. `never` keeps the whole log, and the map in memory.
     /// Default: 64MiB, or half the map's size (up to 2GiB) if that is larger and the disk has room
     #[arg(long, env = "RAFTMAP_MAX_RAFT_STATE", value_name = "SIZE", value_parser = size::parse_or_never)]
-    max_raft_state: Option<Bound>,
+    max_raft_state: Option<SizeLimit>,
     /// Directory with ca.pem, cert.pem and key.pem for mTLS; required except on loopback
     #[arg(long, env = "RAFTMAP_IDENTITY", value_name = "DIR")]
     identity: Option<PathBuf>,
     /// The leader's heartbeat interval [default: 50ms]
-    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_short)]
+    #[arg(long, env = "RAFTMAP_HEARTBEAT", value_name = "DURATION", value_parser = duration::parse_millisecond_setting)]
     heartbeat: Option<Duration>,
     /// Minimum election timeout: time without a heartbeat before a follower starts an election [default: 250ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_short)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MIN", value_name = "DURATION", value_parser = duration::parse_millisecond_setting)]
     election_min: Option<Duration>,
     /// Maximum election timeout: each follower picks a random timeout between the two [default: 500ms]
-    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_short)]
+    #[arg(long, env = "RAFTMAP_ELECTION_MAX", value_name = "DURATION", value_parser = duration::parse_millisecond_setting)]
     election_max: Option<Duration>,
     /// Maximum key size; must be equal on all members, and is fixed at bootstrap [default: 4KiB]
     #[arg(long, env = "RAFTMAP_LIMIT_KEY", value_name = "SIZE", value_parser = parse_u32_size::<16>)]
-    limit_key: Option<Fixed<u32>>,
+    limit_key: Option<BootstrapSetting<u32>>,
     /// Maximum value size; must be equal on all members, and is fixed at bootstrap [default: 1MiB]
     #[arg(long, env = "RAFTMAP_LIMIT_VALUE", value_name = "SIZE", value_parser = parse_u32_size::<64>)]
-    limit_value: Option<Fixed<u32>>,
+    limit_value: Option<BootstrapSetting<u32>>,
     /// A client session expires after this long unused; must be equal on all members, and is fixed at bootstrap
     #[arg(long, env = "RAFTMAP_SESSION_TTL", value_name = "DURATION", value_parser = parse_session_ttl)]
-    session_ttl: Option<Fixed<Duration>>,
+    session_ttl: Option<BootstrapSetting<Duration>>,
     /// Size limit of the data directory, counting every file in it; at the limit the node behaves as on a full disk
     #[arg(long, env = "RAFTMAP_DISK_QUOTA", value_name = "SIZE", value_parser = size::parse_with_unit_below::<{ 1 << 20 }>)]
     pub(super) disk_quota: Option<u64>,
@@ -173,7 +173,7 @@ pub(in crate::cli) enum LogFormat {
 }
 
 /// The variables that configure `serve`. A command that starts nodes of its own must not pass them on.
-pub(in crate::cli) fn variables() -> Vec<OsString> {
+pub(in crate::cli) fn environment_variables() -> Vec<OsString> {
     let command = <Args as clap::Args>::augment_args(clap::Command::new("serve"));
     command
         .get_arguments()
@@ -184,34 +184,34 @@ pub(in crate::cli) fn variables() -> Vec<OsString> {
 
 /// A setting that is fixed at bootstrap.
 #[derive(Clone, Debug)]
-struct Fixed<T> {
+struct BootstrapSetting<T> {
     value: T,
     /// Why it is probably not what was meant.
-    doubt: Option<String>,
+    objection: Option<String>,
 }
 
-impl<T: Copy> Fixed<T> {
+impl<T: Copy> BootstrapSetting<T> {
     /// Only a new data directory refuses a doubtful value: an existing one starts with no other.
-    fn for_directory(&self, flag: &str, dir: &Path) -> Result<T, Failure> {
-        match self.doubt.as_ref().filter(|_| !dir.join("NODE").exists()) {
-            Some(doubt) => Err(Failure::usage(format!("{flag}: {doubt}"))),
+    fn value_for_directory(&self, flag: &str, dir: &Path) -> Result<T, Failure> {
+        match self.objection.as_ref().filter(|_| !dir.join("NODE").exists()) {
+            Some(objection) => Err(Failure::usage(format!("{flag}: {objection}"))),
             None => Ok(self.value),
         }
     }
 }
 
-fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<Fixed<u32>, String> {
+fn parse_u32_size<const UNIT_BELOW: u64>(text: &str) -> Result<BootstrapSetting<u32>, String> {
     let bytes = size::parse(text)?;
     let value =
         u32::try_from(bytes).map_err(|_| format!("`{text}` is {bytes} bytes, more than {}", u32::MAX))?;
-    Ok(Fixed { value, doubt: size::parse_with_unit_below::<UNIT_BELOW>(text).err() })
+    Ok(BootstrapSetting { value, objection: size::parse_with_unit_below::<UNIT_BELOW>(text).err() })
 }
 
-fn parse_session_ttl(text: &str) -> Result<Fixed<Duration>, String> {
+fn parse_session_ttl(text: &str) -> Result<BootstrapSetting<Duration>, String> {
     let value = duration::parse_positive(text)?;
-    let doubt =
+    let objection =
         format!("`{text}` ends a session before its first write: at least {SESSION_TTL_MIN:?} is needed");
-    Ok(Fixed { value, doubt: (value < SESSION_TTL_MIN).then_some(doubt) })
+    Ok(BootstrapSetting { value, objection: (value < SESSION_TTL_MIN).then_some(objection) })
 }
 
 /// Warns of sizes that are valid as bytes, and are more often meant in a larger unit.
@@ -239,22 +239,22 @@ pub(super) fn warn_of_small_sizes(config: &NodeConfig) {
 
 impl Args {
     pub(super) fn config(&self) -> Result<NodeConfig, Failure> {
-        let dir = self.dir.clone().map_or_else(standalone::directory, Ok)?;
+        let dir = self.dir.clone().map_or_else(standalone::default_directory, Ok)?;
         let listen = self.listen.map_or_else(standalone::address, Ok)?;
-        let mut config = NodeConfig::new(self.id.unwrap_or(standalone::ID), dir, listen);
+        let mut config = NodeConfig::new(self.id.unwrap_or(standalone::NODE_ID), dir, listen);
         config.max_raft_state = self.max_raft_state.map_or(config.max_raft_state, |bound| bound.0);
         config.identity = self.identity.clone();
         config.timing.heartbeat = self.heartbeat.unwrap_or(config.timing.heartbeat);
         config.timing.election_min = self.election_min.unwrap_or(config.timing.election_min);
         config.timing.election_max = self.election_max.unwrap_or(config.timing.election_max);
         if let Some(bytes) = &self.limit_key {
-            config.limits.key_bytes = bytes.for_directory("--limit-key", &config.dir)?;
+            config.limits.key_bytes = bytes.value_for_directory("--limit-key", &config.dir)?;
         }
         if let Some(bytes) = &self.limit_value {
-            config.limits.value_bytes = bytes.for_directory("--limit-value", &config.dir)?;
+            config.limits.value_bytes = bytes.value_for_directory("--limit-value", &config.dir)?;
         }
         if let Some(ttl) = &self.session_ttl {
-            let ttl = ttl.for_directory("--session-ttl", &config.dir)?;
+            let ttl = ttl.value_for_directory("--session-ttl", &config.dir)?;
             config.limits.session_ttl_ms = u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX);
         }
         Ok(config)
@@ -273,7 +273,7 @@ impl Args {
     pub(super) fn options(self, config: NodeConfig) -> Result<NodeOptions, Failure> {
         let mut options = NodeOptions::of(config).join(self.join.concat());
         if !self.peers.is_empty() {
-            options = options.peers(members::collect(self.peers.concat()).map_err(Failure::usage)?);
+            options = options.peers(members::collect_by_id(self.peers.concat()).map_err(Failure::usage)?);
         }
         if self.max_raft_state.is_none() {
             options = options.let_log_follow_map();
@@ -320,17 +320,17 @@ mod tests {
     use super::*;
 
     #[derive(Parser)]
-    struct Line {
+    struct TestCli {
         #[command(flatten)]
         args: Args,
     }
 
     fn config(more: &str) -> Result<NodeConfig, String> {
         let line = format!("serve --id 1 --dir d --listen 127.0.0.1:7001 {more}");
-        let parsed = Line::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
-        let told =
+        let parsed = TestCli::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
+        let result =
             parsed.args.config().and_then(|config| parsed.args.options(config.clone()).map(|_| config));
-        told.map_err(|failure| format!("{failure:?}"))
+        result.map_err(|failure| format!("{failure:?}"))
     }
 
     #[test]
@@ -352,7 +352,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let limits =
             [parse_u32_size::<16>("12").expect("a size"), parse_u32_size::<16>("12B").expect("a size")];
-        let taken = || limits.each_ref().map(|limit| limit.for_directory("--limit-key", dir.path()).ok());
+        let taken =
+            || limits.each_ref().map(|limit| limit.value_for_directory("--limit-key", dir.path()).ok());
         assert_eq!(taken(), [None, Some(12)]);
         std::fs::write(dir.path().join("NODE"), "").expect("a file");
         assert_eq!(taken(), [Some(12); 2]);
@@ -360,7 +361,8 @@ mod tests {
 
     #[test]
     fn every_flag_has_its_variable() {
-        for arg in <Line as clap::CommandFactory>::command().get_arguments().filter(|arg| !arg.is_hide_set())
+        for arg in
+            <TestCli as clap::CommandFactory>::command().get_arguments().filter(|arg| !arg.is_hide_set())
         {
             let name =
                 format!("RAFTMAP_{}", arg.get_long().expect("a flag").to_uppercase().replace('-', "_"));
@@ -370,10 +372,10 @@ mod tests {
 
     #[test]
     fn what_is_not_said_has_the_library_s_default() {
-        let (said, default) =
+        let (parsed, default) =
             (config("").expect("sound"), NodeConfig::new(1, "d", ([127, 0, 0, 1], 7001).into()));
         assert_eq!(
-            (said.max_raft_state, said.timing, said.limits),
+            (parsed.max_raft_state, parsed.timing, parsed.limits),
             (default.max_raft_state, default.timing, default.limits)
         );
         assert_eq!(config("--max-raft-state never").expect("sound").max_raft_state, None);
@@ -381,7 +383,7 @@ mod tests {
 
     #[test]
     fn a_configuration_that_does_not_fit_is_refused_with_both_numbers() {
-        for (more, words) in [
+        for (more, expected) in [
             ("--max-raft-state 999", "999 bytes is below the minimum, 1000"),
             ("--election-min 100ms", "100ms is below four heartbeats, 200ms"),
             ("--peers 2=127.0.0.1:7002", "not among its own peers"),
@@ -398,7 +400,7 @@ mod tests {
             ("--session-ttl 1ms", "at least 100ms"),
         ] {
             let message = config(more).expect_err(more);
-            assert!(message.contains(words), "{more}: {message}");
+            assert!(message.contains(expected), "{more}: {message}");
         }
     }
 }

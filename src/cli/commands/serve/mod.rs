@@ -15,27 +15,27 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use self::args::warn_of_small_sizes;
 use crate::cli::args::standalone;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::terminal::output::LISTENS;
+use crate::cli::terminal::output::LISTENS_ON;
 use crate::cli::terminal::{output, signals, stderr, systemd};
 
-pub(in crate::cli) use self::args::{Args, LogFormat, variables};
+pub(in crate::cli) use self::args::{Args, LogFormat, environment_variables};
 
 /// Timeout of a graceful shutdown. The help promises two seconds, which also cover stopping the runtime and flushing stderr.
-const STOP_MAX: Duration = Duration::from_millis(1_500);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// How long to wait for a leader before logging a warning. The node then keeps waiting.
-const READY_WAIT: Duration = Duration::from_secs(10);
+const READY_TIMEOUT: Duration = Duration::from_secs(10);
 /// Delay between two such waits. A stopping node fails the wait immediately, for as long as its disk I/O takes.
-const READY_PAUSE: Duration = Duration::from_secs(1);
+const READY_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Polling interval for renewed certificate files.
-const RENEWAL_PAUSE: Duration = Duration::from_secs(10);
+const CERTIFICATE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Open files that suffice for a node with all its Redis connections.
-const FILES_WANTED: u64 = 8_192;
+const OPEN_FILES_WANTED: u64 = 8_192;
 
 /// Shells and systemd give a soft limit of 1,024 open files, and leave it to a server to take more.
 fn raise_file_limit() {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let wanted = maximum.map_or(FILES_WANTED, |maximum| maximum.min(FILES_WANTED));
+    let wanted = maximum.map_or(OPEN_FILES_WANTED, |maximum| maximum.min(OPEN_FILES_WANTED));
     if current.is_some_and(|current| current < wanted) {
         // A failure is harmless: the Redis listener reads the actual limit.
         let _refused = setrlimit(Resource::Nofile, Rlimit { current: Some(wanted), maximum });
@@ -49,34 +49,38 @@ pub(crate) async fn run(args: Args) -> Outcome {
     let (config, redis, http) = (args.config()?, args.redis()?, args.http);
     let options = args.options(config.clone())?;
     warn_of_small_sizes(&config);
-    let (id, listen, first_words) =
-        (config.id, config.listen, alone.then(|| standalone::first_words(&config)));
+    let (id, listen, startup_hint) =
+        (config.id, config.listen, alone.then(|| standalone::startup_hint(&config)));
     // Before anything is opened, so that an early signal is not missed.
-    let asked = signals::ignore_reloads().and_then(|()| signals::asked_to_stop());
+    let asked = signals::ignore_reload_signals().and_then(|()| signals::stop_signal_future());
     let asked = asked.map_err(|error| Failure::not_done(chain(&error)))?;
     let mut asked = std::pin::pin!(asked);
     if alone {
-        standalone::refuse_second(&config).await?;
+        standalone::refuse_if_address_in_use(&config).await?;
     }
-    let tell = |words: &str| output::note(&format!("raftmap: node {id} {words}"));
-    let http = serve_http(http, tell).await?;
+    let report = |message: &str| output::print_note(&format!("raftmap: node {id} {message}"));
+    let http = serve_http(http, report).await?;
     loop {
         http.iter().for_each(|http| http.show(None));
         let node = tokio::select! {
-            node = start(options.clone(), &config.dir, disk_quota) => node.map_err(refused)?,
+            node = start(options.clone(), &config.dir, disk_quota) => node.map_err(to_failure)?,
             // Loading a large log and map is slow, and safe to abandon: no request has been answered yet.
             signal = &mut asked => {
-                tell(&format!("stops at {signal}, before it served"));
+                report(&format!("stops at {signal}, before it served"));
                 return Ok(Exit::Done);
             }
         };
         http.iter().for_each(|http| http.show(Some(node.monitor())));
-        let _redis = serve_redis(&node, redis.as_ref(), tell).await?;
-        tell(&format!("{LISTENS} {listen}"));
-        first_words.iter().for_each(|words| output::note(words));
+        let _redis = serve_redis(&node, redis.as_ref(), report).await?;
+        report(&format!("{LISTENS_ON} {listen}"));
+        startup_hint.iter().for_each(|message| output::print_note(message));
 
         let ready = async || {
-            while_gaining(async || node.wait_ready(READY_WAIT).await, async || gains(&node).await).await
+            retry_while_progressing(
+                async || node.wait_ready(READY_TIMEOUT).await,
+                async || catch_up_progress(&node).await,
+            )
+            .await
         };
         let why = tokio::select! {
             fault = node.stop_reason() => {
@@ -84,26 +88,26 @@ pub(crate) async fn run(args: Args) -> Outcome {
                 // would stop for the same reason again.
                 let is_rebuilt = matches!(fault, Some(StopReason::GaveWay(_))) || is_marked_stale(&config.dir);
                 if let Some(fault) = fault.as_ref().filter(|_| is_rebuilt) {
-                    tell(&format!("starts again: {fault}"));
+                    report(&format!("starts again: {fault}"));
                     continue;
                 }
-                return Err(stopped(fault));
+                return Err(stop_failure(fault));
             }
             signal = &mut asked => signal,
-            () = signals::stdin_ended(), if exit_with_stdin => "the end of its parent",
-            never = tell_when_ready(id, ready) => match never {},
-            never = systemd::report(node.monitor()) => match never {},
-            never = renew_identity(async || node.reload_identity().await, tell) => match never {},
+            () = signals::wait_for_stdin_eof(), if exit_with_stdin => "the end of its parent",
+            never = report_when_ready(id, ready) => match never {},
+            never = systemd::report_status(node.monitor()) => match never {},
+            never = reload_identity_forever(async || node.reload_identity().await, report) => match never {},
         };
-        tell(&format!("stops at {why}"));
-        systemd::stopping();
-        return stop(node, tell).await;
+        report(&format!("stops at {why}"));
+        systemd::notify_stopping();
+        return stop(node, report).await;
     }
 }
 
 async fn serve_http(
     address: Option<SocketAddr>,
-    tell: impl Fn(&str),
+    report: impl Fn(&str),
 ) -> Result<Option<http::Listener>, Failure> {
     let Some(address) = address else { return Ok(None) };
     let unbound = |error| {
@@ -111,31 +115,31 @@ async fn serve_http(
     };
     let listener = http::listen(address).await.map_err(unbound)?;
     listener.append_metrics(|| {
-        let (name, dropped) = ("raftmap_log_lines_dropped_total", stderr::dropped());
+        let (name, dropped) = ("raftmap_log_lines_dropped_total", stderr::dropped_lines());
         format!("# HELP {name} Log lines that standard error did not take in time.\n# TYPE {name} counter\n{name} {dropped}\n")
     });
-    tell(&format!("serves its status at http://{}", listener.address()));
+    report(&format!("serves its status at http://{}", listener.address()));
     Ok(Some(listener))
 }
 
 async fn serve_redis(
     node: &Node,
     options: Option<&redis::Options>,
-    tell: impl Fn(&str),
+    report: impl Fn(&str),
 ) -> Result<Option<redis::Listener>, Failure> {
     let Some(options) = options else { return Ok(None) };
     let listener = redis::listen(node, options).await.map_err(|error| Failure::not_done(chain(&error)))?;
-    tell(&format!("speaks the Redis protocol on {}", listener.address()));
+    report(&format!("speaks the Redis protocol on {}", listener.address()));
     Ok(Some(listener))
 }
 
 /// Whether other members have shown that this data directory has lost state.
 fn is_marked_stale(dir: &Path) -> bool {
-    raftmap::storage::forgot::words(&OsFs, dir).is_ok_and(|words| words.is_some())
+    raftmap::storage::forgot::words(&OsFs, dir).is_ok_and(|message| message.is_some())
 }
 
-async fn stop(node: Node, tell: impl Fn(&str)) -> Outcome {
-    match tokio::time::timeout(STOP_MAX, node.shutdown()).await {
+async fn stop(node: Node, report: impl Fn(&str)) -> Outcome {
+    match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await {
         Ok(Ok(())) => Ok(Exit::Done),
         Ok(Err(fault @ (Fault::Thread(_) | Fault::Network(_)))) => {
             Err(Failure::not_done(format!("the node stopped: {fault}")))
@@ -143,7 +147,7 @@ async fn stop(node: Node, tell: impl Fn(&str)) -> Outcome {
         Ok(Err(fault)) => Err(Failure::new(Exit::Storage, format!("the node stopped: {fault}"))),
         Err(_) => {
             // Acknowledged writes are durable, so exiting here is as safe as SIGKILL.
-            tell(&format!("did not shut down within {STOP_MAX:?}: exiting anyway"));
+            report(&format!("did not shut down within {SHUTDOWN_TIMEOUT:?}: exiting anyway"));
             Ok(Exit::Done)
         }
     }
@@ -157,73 +161,76 @@ async fn start(options: NodeOptions, dir: &Path, disk_quota: Option<u64>) -> Res
 }
 
 /// Retries `ready` while the node makes progress: a node that is still catching up should not report a missing quorum.
-async fn while_gaining<T: PartialEq>(
+async fn retry_while_progressing<T: PartialEq>(
     ready: impl AsyncFn() -> raftmap::Result<()>,
-    gains: impl AsyncFn() -> T,
+    catch_up_progress: impl AsyncFn() -> T,
 ) -> raftmap::Result<()> {
     loop {
-        let before = gains().await;
+        let before = catch_up_progress().await;
         match ready().await {
             Err(raftmap::Error::NoAnswer { .. } | raftmap::Error::NotReady { .. })
-                if gains().await != before => {}
+                if catch_up_progress().await != before => {}
             ended => return ended,
         }
     }
 }
 
 /// Catch-up progress: the snapshot bytes received, and the applied index.
-async fn gains(node: &Node) -> Option<impl PartialEq + use<>> {
+async fn catch_up_progress(node: &Node) -> Option<impl PartialEq + use<>> {
     let filled = node.metrics().await.ok()?.counters.get("node_filled_bytes_now").copied();
     Some((filled, node.node_status().await.ok()?.applied))
 }
 
 /// Reports once that the node is ready, and never returns.
-async fn tell_when_ready(id: u64, ready: impl AsyncFn() -> raftmap::Result<()>) -> std::convert::Infallible {
+async fn report_when_ready(
+    id: u64,
+    ready: impl AsyncFn() -> raftmap::Result<()>,
+) -> std::convert::Infallible {
     while let Err(error) = ready().await {
         match error {
             raftmap::Error::NotReady { .. } => tracing::info!(node = id, "not ready yet: {error}"),
             _ => tracing::warn!(node = id, %error, "not ready yet"),
         }
-        tokio::time::sleep(READY_PAUSE).await;
+        tokio::time::sleep(READY_RETRY_DELAY).await;
     }
-    output::note(&format!("raftmap: node {id} is ready"));
+    output::print_note(&format!("raftmap: node {id} is ready"));
     std::future::pending().await
 }
 
 /// Reloads the certificate whenever its files change, and never returns. A repeated error is reported only once.
-async fn renew_identity(
+async fn reload_identity_forever(
     reload: impl AsyncFn() -> Result<bool, IdentityError>,
-    tell: impl Fn(&str),
+    report: impl Fn(&str),
 ) -> std::convert::Infallible {
-    let mut told = None;
+    let mut reported = None;
     loop {
-        tokio::time::sleep(RENEWAL_PAUSE).await;
-        let trouble = match reload().await {
+        tokio::time::sleep(CERTIFICATE_POLL_INTERVAL).await;
+        let failure = match reload().await {
             Ok(renewed) => {
                 if renewed {
-                    tell("has loaded a new certificate and uses it from now on");
+                    report("has loaded a new certificate and uses it from now on");
                 }
                 None
             }
             Err(error) => Some(chain(&error)),
         };
-        if let Some(why) = trouble.as_ref().filter(|_| trouble != told) {
-            tell(&format!("keeps its current certificate until the new files are valid: {why}"));
+        if let Some(why) = failure.as_ref().filter(|_| failure != reported) {
+            report(&format!("keeps its current certificate until the new files are valid: {why}"));
         }
-        told = trouble;
+        reported = failure;
     }
 }
 
-fn refused(error: StartError) -> Failure {
-    let words = chain(&error);
+fn to_failure(error: StartError) -> Failure {
+    let message = chain(&error);
     match error {
-        error if error.is_storage() => Failure::new(Exit::Storage, words),
-        StartError::Network(_) | StartError::NotReady(_) => Failure::not_done(words),
-        _ => Failure::usage(words),
+        error if error.is_storage() => Failure::new(Exit::Storage, message),
+        StartError::Network(_) | StartError::NotReady(_) => Failure::not_done(message),
+        _ => Failure::usage(message),
     }
 }
 
-fn stopped(reason: Option<StopReason>) -> Failure {
+fn stop_failure(reason: Option<StopReason>) -> Failure {
     let Some(reason) = reason else { return Failure::not_done("the node stopped without being asked to") };
     let is_transient = matches!(reason, StopReason::Thread(_) | StopReason::Network(_));
     Failure::new(
@@ -240,20 +247,24 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_certificate_is_looked_at_for_ever_and_what_is_wrong_with_it_told_once() {
-        let (looks, told) = (Cell::new(0), RefCell::new(Vec::new()));
+        let (reloads, reported) = (Cell::new(0), RefCell::new(Vec::new()));
         let reload = async || {
-            looks.set(looks.get() + 1);
-            match looks.get() {
+            reloads.set(reloads.get() + 1);
+            match reloads.get() {
                 1 | 6 => Ok(false),
                 2..=4 | 7 => Err(IdentityError::NodeId),
                 5 => Ok(true),
                 _ => std::future::pending().await,
             }
         };
-        let tell = |words: &str| told.borrow_mut().push(words.split(' ').next().map(str::to_owned));
-        assert!(tokio::time::timeout(RENEWAL_PAUSE * 9, renew_identity(reload, tell)).await.is_err());
-        let words = ["keeps", "has", "keeps"].map(|word| Some(word.to_owned()));
-        assert_eq!((looks.get(), told.into_inner().as_slice()), (8, words.as_slice()));
+        let report = |message: &str| reported.borrow_mut().push(message.split(' ').next().map(str::to_owned));
+        assert!(
+            tokio::time::timeout(CERTIFICATE_POLL_INTERVAL * 9, reload_identity_forever(reload, report))
+                .await
+                .is_err()
+        );
+        let message = ["keeps", "has", "keeps"].map(|word| Some(word.to_owned()));
+        assert_eq!((reloads.get(), reported.into_inner().as_slice()), (8, message.as_slice()));
     }
 
     #[tokio::test]
@@ -261,9 +272,9 @@ mod tests {
         let asked = Cell::new(0);
         let unanswered = async || {
             asked.set(asked.get() + 1);
-            Err(raftmap::Error::NoAnswer { deadline: READY_WAIT })
+            Err(raftmap::Error::NoAnswer { deadline: READY_TIMEOUT })
         };
-        assert!(while_gaining(unanswered, async || asked.get().min(2)).await.is_err());
+        assert!(retry_while_progressing(unanswered, async || asked.get().min(2)).await.is_err());
         assert_eq!(asked.get(), 3);
     }
 
@@ -275,7 +286,7 @@ mod tests {
             assert!(asked.get() < 100, "it is asked without a pause");
             Err(raftmap::Error::Stopped)
         };
-        assert!(tokio::time::timeout(READY_PAUSE / 10, tell_when_ready(1, stopping)).await.is_err());
+        assert!(tokio::time::timeout(READY_RETRY_DELAY / 10, report_when_ready(1, stopping)).await.is_err());
         assert_eq!(asked.get(), 1);
     }
 }

@@ -11,10 +11,10 @@ use raftmap::{Address, admin};
 use serde_json::Value;
 
 use self::text::table;
-use crate::cli::args::cluster::{Cluster, not_pinned, resolve};
+use crate::cli::args::cluster::{ClusterArgs, cluster_id_mismatch_message, resolve};
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
 use crate::cli::terminal::output::{self, Style};
-use crate::cli::terminal::wording::in_flags;
+use crate::cli::terminal::wording::translate_to_flags;
 
 const HELP: &str = "\
 One row per server, including unreachable servers and members that have moved to a new address. `lag` is the number of entries \
@@ -44,35 +44,37 @@ pub(crate) struct Args {
     #[arg(long, hide = true, conflicts_with = "ready")]
     digests: bool,
     #[command(flatten)]
-    cluster: Cluster,
+    cluster: ClusterArgs,
 }
 
 /// One row for each address of the name.
-async fn ask_name(server: Address, cluster: Cluster) -> Vec<Row> {
+async fn query_name(server: Address, cluster: ClusterArgs) -> Vec<Row> {
     let addresses = match resolve(&server).await {
         Ok(addresses) => addresses,
         Err(why) => return vec![Row::silent(server, why)],
     };
-    let mut asking = tokio::task::JoinSet::new();
+    let mut queries = tokio::task::JoinSet::new();
     for address in addresses {
-        asking.spawn(ask_address(server.clone(), address, cluster.clone()));
+        queries.spawn(query_address(server.clone(), address, cluster.clone()));
     }
-    let mut rows = asking.join_all().await;
+    let mut rows = queries.join_all().await;
     rows.sort_by_key(|row| row.address.socket());
     rows
 }
 
-async fn ask_address(server: Address, address: SocketAddr, cluster: Cluster) -> Row {
+async fn query_address(server: Address, address: SocketAddr, cluster: ClusterArgs) -> Row {
     let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
         Ok(report) => report,
-        Err(error) => return Row { address: address.into(), ..Row::silent(server, why(address, &error)) },
+        Err(error) => {
+            return Row { address: address.into(), ..Row::silent(server, server_error_text(address, &error)) };
+        }
     };
     let info = report.cluster_info.clone();
     if let Some((found, pinned)) = info.as_ref().and_then(|info| info.cluster_id).zip(cluster.cluster_id)
         && found != pinned
     {
         // Discard its leader and members, so that they are not mistaken for those of the pinned cluster.
-        let why = not_pinned(&server, Some(found), pinned);
+        let why = cluster_id_mismatch_message(&server, Some(found), pinned);
         return Row { address: address.into(), info, is_refused: true, ..Row::silent(server, why) };
     }
     Row::of(server, address.into(), report)
@@ -85,34 +87,35 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     if args.digests {
         return digests::run(&args.cluster).await;
     }
-    let mut rows = ask(args.cluster.servers()?, &args.cluster).await?;
-    let moved = moved(&rows);
-    rows.extend(ask(moved, &args.cluster).await?);
-    let verdicts = if args.ready { verdicts(&rows, &args.cluster).await } else { Vec::new() };
+    let mut rows = query_servers(args.cluster.servers()?, &args.cluster).await?;
+    let moved = moved_member_addresses(&rows);
+    rows.extend(query_servers(moved, &args.cluster).await?);
+    let verdicts = if args.ready { readiness_verdicts(&rows, &args.cluster).await } else { Vec::new() };
     let is_ready = verdicts.iter().all(Option::is_none);
     let report = match style {
         Style::Human => table(&rows),
         Style::Json => with_verdicts(object(&rows), &verdicts).to_string(),
     };
-    output::line(&in_flags(&report))?;
+    output::print_line(&translate_to_flags(&report))?;
     for (row, why) in rows.iter().zip(&verdicts).filter(|(row, _)| row.answer.is_ok()) {
-        why.iter().for_each(|why| output::note(&format!("raftmap: {} is not ready: {why}", row.address)));
+        why.iter()
+            .for_each(|why| output::print_note(&format!("raftmap: {} is not ready: {why}", row.address)));
     }
     for error in rows.iter().filter_map(|row| row.answer.as_ref().err()) {
-        output::note(&format!("raftmap: {error}"));
+        output::print_note(&format!("raftmap: {error}"));
     }
     if let Some(pinned) = args.cluster.cluster_id.filter(|pinned| !clusters(&rows).contains_key(pinned)) {
-        output::note(&format!("raftmap: no server reported cluster id {pinned}"));
+        output::print_note(&format!("raftmap: no server reported cluster id {pinned}"));
         return Ok(Exit::NotDone);
     }
-    Ok(match exit(&rows) {
+    Ok(match exit_code(&rows) {
         Exit::Done if !is_ready => Exit::No,
         exit => exit,
     })
 }
 
 /// For each row, why its server is not ready; `None` if it is.
-async fn verdicts(rows: &[Row], cluster: &Cluster) -> Vec<Option<String>> {
+async fn readiness_verdicts(rows: &[Row], cluster: &ClusterArgs) -> Vec<Option<String>> {
     let check = |row: &Row| {
         let (options, timeout) = (cluster.options(), cluster.timeout);
         let (address, failed) = (row.address.socket(), row.answer.clone().err());
@@ -141,18 +144,18 @@ fn with_verdicts(mut object: Value, verdicts: &[Option<String>]) -> Value {
     object
 }
 
-async fn ask(servers: Vec<Address>, cluster: &Cluster) -> Result<Vec<Row>, Failure> {
-    let asked =
-        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(ask_name(server, cluster.clone()))));
+async fn query_servers(servers: Vec<Address>, cluster: &ClusterArgs) -> Result<Vec<Row>, Failure> {
+    let queries =
+        Vec::from_iter(servers.into_iter().map(|server| tokio::spawn(query_name(server, cluster.clone()))));
     let mut rows = Vec::new();
-    for row in asked {
+    for row in queries {
         rows.extend(row.await.map_err(|error| Failure::not_done(format!("cannot ask: {error}")))?);
     }
     Ok(rows)
 }
 
 /// The addresses of members without a row, if an unreachable server is at no member's address, which means `--servers` is stale.
-fn moved(rows: &[Row]) -> Vec<Address> {
+fn moved_member_addresses(rows: &[Row]) -> Vec<Address> {
     let members = members(rows);
     if !rows.iter().any(|row| row.answer.is_err() && row.expected(members).is_none()) {
         return Vec::new();
@@ -162,7 +165,7 @@ fn moved(rows: &[Row]) -> Vec<Address> {
     missing.filter_map(|member| member.address.clone()).collect()
 }
 
-fn exit(rows: &[Row]) -> Exit {
+fn exit_code(rows: &[Row]) -> Exit {
     match answered(rows).next() {
         None => Exit::NotDone,
         Some(_) if clusters(rows).len() > 1 => Exit::No,
@@ -171,12 +174,12 @@ fn exit(rows: &[Row]) -> Exit {
 }
 
 /// A server's error message, with its address exactly once.
-fn why(address: SocketAddr, error: &raftmap::Error) -> String {
-    let words = match error {
+fn server_error_text(address: SocketAddr, error: &raftmap::Error) -> String {
+    let message = match error {
         raftmap::Error::Unreachable { why, .. } => why.clone(),
         other => chain(other),
     };
-    if words.contains(&address.to_string()) { words } else { format!("{address}: {words}") }
+    if message.contains(&address.to_string()) { message } else { format!("{address}: {message}") }
 }
 
 #[cfg(test)]

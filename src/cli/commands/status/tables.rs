@@ -3,7 +3,7 @@
 use raftmap::cluster::{Metrics, TableStatus};
 use raftmap::status::Row;
 
-use crate::cli::args::size::show;
+use crate::cli::args::size::format_bytes;
 use crate::cli::terminal::output;
 
 const HEADING: [&str; 13] = [
@@ -23,19 +23,19 @@ const HEADING: [&str; 13] = [
 ];
 
 /// A table with a row for each member that has tables, and a line for whatever needs attention. Nothing if no member has any.
-pub(super) fn lines(rows: &[Row]) -> Vec<String> {
+pub(super) fn table_status_lines(rows: &[Row]) -> Vec<String> {
     let (mut body, mut notes) = (Vec::new(), Vec::new());
     for row in rows {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
         body.push(cells(node.id.0, &metrics, &tables));
-        notes.extend(findings(&tables).map(|what| format!("{}: {what}", row.address)));
+        notes.extend(warnings(&tables).map(|what| format!("{}: {what}", row.address)));
     }
-    let table = (!body.is_empty()).then(|| format!("\n{}\n", output::table(&HEADING, &body, 1)));
+    let table = (!body.is_empty()).then(|| format!("\n{}\n", output::format_table(&HEADING, &body, 1)));
     table.into_iter().chain(notes).collect()
 }
 
-fn findings(tables: &TableStatus) -> impl Iterator<Item = String> {
+fn warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     let damage = match tables {
         TableStatus { awaits_repair: 1.., .. } => {
             Some("a table is damaged, awaiting repair by another member".into())
@@ -51,7 +51,7 @@ fn findings(tables: &TableStatus) -> impl Iterator<Item = String> {
 }
 
 fn cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
-    let (memory, known) = (metrics.memory(), |bytes: Option<u64>| bytes.map_or("?".into(), show));
+    let (memory, known) = (metrics.memory(), |bytes: Option<u64>| bytes.map_or("?".into(), format_bytes));
     let running = match tables.merges_running {
         0 => String::new(),
         count => format!(", {count} running"),
@@ -59,16 +59,16 @@ fn cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
     vec![
         id.to_string(),
         format!("{} of {}", known(memory.resident_bytes), known(memory.limit_bytes)),
-        show(tables.tree_bytes),
-        show(tables.cache_bytes),
-        show(tables.ttl_bytes),
+        format_bytes(tables.tree_bytes),
+        format_bytes(tables.cache_bytes),
+        format_bytes(tables.ttl_bytes),
         tables.count.to_string(),
-        show(tables.bytes),
-        show(tables.superseded_bytes),
+        format_bytes(tables.bytes),
+        format_bytes(tables.superseded_bytes),
         known(metrics.disk_spare_bytes()),
         tables.cache_hit_ratio().map_or("-".into(), |ratio| format!("{:.0} %", (ratio * 100.0).floor())),
         tables.cold_reads.to_string(),
-        format!("{} ({}){running}", tables.merges, show(tables.merged_bytes)),
+        format!("{} ({}){running}", tables.merges, format_bytes(tables.merged_bytes)),
         match tables.damaged {
             0 => {
                 format!("{} %", tables.scrub_done_bytes.saturating_mul(100) / tables.scrub_total_bytes.max(1))

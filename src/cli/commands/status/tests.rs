@@ -5,7 +5,7 @@ use raftmap::storage::types::{DiskId, Index, NodeId, Term};
 use raftmap::{ClusterInfo, ClusterUuid, MemberRole, NodeInfo, NodeStatus};
 use serde_json::json;
 
-use super::text::why_level_1;
+use super::text::version_1_reason;
 use super::*;
 
 fn node(id: u64, role: &str, term: u64, last: u64) -> NodeStatus {
@@ -67,7 +67,7 @@ fn tolerates_comes_from_the_leader_of_the_highest_term() {
 
 #[test]
 fn a_row_for_each_server_also_for_one_that_is_silent() {
-    crate::cli::tests::snapshot("status", &table(&rows()));
+    crate::cli::tests::assert_snapshot("status", &table(&rows()));
 }
 
 #[test]
@@ -95,7 +95,7 @@ fn only_members_with_tables_are_in_the_second_table() {
         ("node_snapshots_received_changes", 2),
     ];
     rows[1].counters.extend(counters.map(|(name, count)| (name.into(), count)));
-    crate::cli::tests::snapshot("status_with_tables", &table(&rows));
+    crate::cli::tests::assert_snapshot("status_with_tables", &table(&rows));
     let nodes = object(&rows)["nodes"].take();
     assert!(nodes[0]["tables"].is_null() && nodes[1]["tables"]["merges_running"] == 1, "{nodes}");
     assert_eq!(nodes[1]["memory"], json!({ "limit_bytes": 256 << 20, "resident_bytes": 120 << 20 }));
@@ -131,8 +131,8 @@ fn rows_show_no_lead_free_space_and_how_long_a_member_is_silent() {
     rows[0].members.members.push(dead);
     rows[1].counters.extend([("node_no_lead".into(), 1), ("node_disk_free_bytes_now".into(), 5 << 30)]);
     let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
-    for words in [", --no-lead", " 5GiB ", "unreachable for 42 s"] {
-        assert_eq!(table.matches(words).count(), 1, "{words}:\n{table}");
+    for message in [", --no-lead", " 5GiB ", "unreachable for 42 s"] {
+        assert_eq!(table.matches(message).count(), 1, "{message}:\n{table}");
     }
     assert!(nodes[1]["no_lead"] == true && nodes[0]["no_lead"].is_null(), "{nodes}");
     assert!(nodes[1]["disk_free_bytes"] == 5_u64 << 30 && nodes[2]["silent_s"] == 42, "{nodes}");
@@ -166,8 +166,8 @@ fn a_member_that_has_moved_is_asked_at_its_new_address() {
     let new: Address = "elsewhere:7003".parse().unwrap();
     (member.id, member.address) = (3, Some(new.clone()));
     rows[0].members.members.push(member);
-    assert_eq!(moved(&rows), [new]);
-    assert_eq!(moved(&rows[..2]), [], "only some servers were named");
+    assert_eq!(moved_member_addresses(&rows), [new]);
+    assert_eq!(moved_member_addresses(&rows[..2]), [], "only some servers were named");
 }
 
 #[test]
@@ -194,10 +194,10 @@ fn different_cluster_ids_are_unhealthy() {
     let (mut rows, one) = (rows(), "01".repeat(16));
     rows[0].info = info(Some(1), "HasLog", false);
     assert!(table(&rows).ends_with(&format!("\ncluster id {one}")), "{}", table(&rows));
-    assert_eq!((exit(&rows), &object(&rows)["cluster_id"]), (Exit::Done, &json!(one)));
+    assert_eq!((exit_code(&rows), &object(&rows)["cluster_id"]), (Exit::Done, &json!(one)));
     rows[1].info = info(Some(2), "HasLog", false);
     assert!(table(&rows).contains("2 different clusters"), "{}", table(&rows));
-    assert_eq!((exit(&rows), &object(&rows)["cluster_id"]), (Exit::No, &Value::Null));
+    assert_eq!((exit_code(&rows), &object(&rows)["cluster_id"]), (Exit::No, &Value::Null));
     assert_eq!(object(&rows)["cluster_ids"], json!([one, "02".repeat(16)]));
 }
 
@@ -215,7 +215,7 @@ fn a_node_says_what_its_bootstrap_waits_for_and_advises_join() {
 fn who_holds_the_level_is_named() {
     let mut rows = rows();
     rows[0].counters.insert("node_speaks".into(), 2);
-    assert!(why_level_1(&rows).contains("while node 2 supports"));
+    assert!(version_1_reason(&rows).contains("while node 2 supports"));
 }
 
 #[test]

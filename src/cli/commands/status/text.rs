@@ -7,7 +7,7 @@ use raftmap::{Members, NodeStatus};
 
 use super::tables;
 use crate::cli::args::size;
-use crate::cli::commands::member::tolerance;
+use crate::cli::commands::member::tolerance_text;
 use crate::cli::commands::quota;
 use crate::cli::terminal::output;
 
@@ -43,18 +43,22 @@ pub(super) fn table(rows: &[Row]) -> String {
             }
         })
         .collect();
-    let mut lines = vec![output::table(&HEADING, &body, 3)];
-    lines.extend(tables::lines(rows));
+    let mut lines = vec![output::format_table(&HEADING, &body, 3)];
+    lines.extend(tables::table_status_lines(rows));
     match members.level {
         0 => {}
-        1 => lines.push(format!("cluster version 1; {}; {}", tolerance(members), why_level_1(rows))),
-        _ => {
-            lines.push(format!("cluster version {}; {}", cluster_version(rows, members), tolerance(members)))
+        1 => {
+            lines.push(format!("cluster version 1; {}; {}", tolerance_text(members), version_1_reason(rows)))
         }
+        _ => lines.push(format!(
+            "cluster version {}; {}",
+            cluster_version(rows, members),
+            tolerance_text(members)
+        )),
     }
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
     lines.extend(
-        usage(rows).map(|(used, quota)| quota::usage(used, quota, raftmap::status::quota_source(rows))),
+        usage(rows).map(|(used, quota)| quota::usage_text(used, quota, raftmap::status::quota_source(rows))),
     );
     lines.extend(cluster_lines(rows));
     lines
@@ -72,7 +76,7 @@ pub(super) fn table(rows: &[Row]) -> String {
     lines.join("\n")
 }
 
-pub(super) fn why_level_1(rows: &[Row]) -> String {
+pub(super) fn version_1_reason(rows: &[Row]) -> String {
     let older = rows.iter().filter(|row| row.counters.get("node_speaks").is_none_or(|speaks| *speaks < 2));
     let older: Vec<String> = older.filter_map(|row| Some(row.answer.as_ref().ok()?.id.to_string())).collect();
     match older.is_empty() {
@@ -84,7 +88,8 @@ pub(super) fn why_level_1(rows: &[Row]) -> String {
 fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
     let seat = seat(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
-    let filled = row.filled().map(|(here, of)| format!("{} of {}", size::show(here), size::show(of)));
+    let filled =
+        row.filled().map(|(here, of)| format!("{} of {}", size::format_bytes(here), size::format_bytes(of)));
     let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
     let no_lead = (row.no_lead() == Some(true)).then_some("--no-lead");
     let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };
@@ -101,9 +106,9 @@ fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Me
         node.last.to_string(),
         node.committed.to_string(),
         node.applied.to_string(),
-        size::show(node.raft_state_bytes),
-        size::show(node.disk_bytes),
-        row.disk_free_bytes().map_or("?".into(), size::show),
+        size::format_bytes(node.raft_state_bytes),
+        size::format_bytes(node.disk_bytes),
+        row.disk_free_bytes().map_or("?".into(), size::format_bytes),
         node.snapshot.to_string(),
         sync_time(node.fsync_p50_us),
         sync_time(node.fsync_p99_us),

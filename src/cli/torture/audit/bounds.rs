@@ -7,44 +7,47 @@ use std::time::Duration;
 use raftmap::NodeStatus;
 use tokio::time::{Instant, sleep};
 
-use super::POLL;
+use super::POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::Nodes;
 use crate::cli::torture::large::excess_in_memory;
 use crate::cli::torture::settings::{BULK_DISK_MAX, LOG_MAX, MEMORY_MAX, disk_max};
-use crate::cli::torture::stats::{Problem, Tally};
+use crate::cli::torture::stats::{Problem, RunStats};
 
 /// Checks each node's log, disk and memory usage against its bounds.
 ///
 /// # Errors
 /// A node does not report its status, or a directory cannot be measured.
-pub(crate) async fn within_bounds(
+pub(crate) async fn check_resource_bounds(
     nodes: &Nodes,
     map_bytes: u64,
-    patience: Duration,
-    tally: &mut Tally,
+    timeout: Duration,
+    stats: &mut RunStats,
 ) -> Result<(), Problem> {
-    let disk_bound = disk_max(map_bytes) + if nodes.are_small() { BULK_DISK_MAX } else { 0 };
-    for (id, status) in all_statuses(nodes, patience).await? {
+    let disk_bound = disk_max(map_bytes) + if nodes.have_memory_limits() { BULK_DISK_MAX } else { 0 };
+    for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
-        if !tally.log.holds(log, LOG_MAX) {
-            tally.problem(format!("node {id} keeps {log} bytes of log, above the bound of {LOG_MAX}"));
+        if !stats.log.record_and_is_within(log, LOG_MAX) {
+            stats.add_problem(format!("node {id} keeps {log} bytes of log, above the bound of {LOG_MAX}"));
         }
         let dir = nodes.directory(id);
         let disk =
             directory_bytes(&dir).map_err(|error| format!("cannot measure {}: {error}", dir.display()))?;
         let disk = disk.max(status.disk_bytes);
-        if !tally.disk.holds(disk, disk_bound) {
-            tally.problem(format!("node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"));
+        if !stats.disk.record_and_is_within(disk, disk_bound) {
+            stats.add_problem(format!(
+                "node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"
+            ));
         }
-        let Some(memory) = nodes.process(id).and_then(memory) else { continue };
-        if !tally.memory.holds(memory, MEMORY_MAX) {
-            tally
-                .problem(format!("node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"));
+        let Some(memory) = nodes.pid(id).and_then(memory) else { continue };
+        if !stats.memory.record_and_is_within(memory, MEMORY_MAX) {
+            stats.add_problem(format!(
+                "node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"
+            ));
         }
     }
     for (id, counters) in nodes.counters().await {
         if let Some((held, bound)) = excess_in_memory(&counters) {
-            tally.problem(format!(
+            stats.add_problem(format!(
                 "node {id} has {held} bytes of its map in memory, above the bound of {bound}"
             ));
         }
@@ -52,16 +55,19 @@ pub(crate) async fn within_bounds(
     Ok(())
 }
 
-async fn all_statuses(nodes: &Nodes, patience: Duration) -> Result<BTreeMap<u64, NodeStatus>, Problem> {
+async fn wait_for_all_statuses(
+    nodes: &Nodes,
+    timeout: Duration,
+) -> Result<BTreeMap<u64, NodeStatus>, Problem> {
     let begun = Instant::now();
-    while begun.elapsed() < patience {
+    while begun.elapsed() < timeout {
         let statuses = nodes.statuses_after(begun.elapsed()).await;
-        if statuses.len() == nodes.running() {
+        if statuses.len() == nodes.running_count() {
             return Ok(statuses);
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    Err(format!("the nodes did not all report their status within {patience:?}"))
+    Err(format!("the nodes did not all report their status within {timeout:?}"))
 }
 
 /// The total size of a directory's files. A file that is deleted meanwhile counts as 0.
@@ -78,7 +84,7 @@ fn directory_bytes(dir: &Path) -> std::io::Result<u64> {
 }
 
 /// A process's peak resident memory, if the system reports it.
-fn memory(process: u32) -> Option<u64> {
+fn peak_resident_bytes(process: u32) -> Option<u64> {
     let status = std::fs::read_to_string(format!("/proc/{process}/status")).ok()?;
     let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:"))?;
     Some(line.trim().strip_suffix("kB")?.trim().parse::<u64>().ok()? * 1_024)
@@ -103,6 +109,6 @@ mod tests {
 
     #[test]
     fn a_process_has_held_some_memory() {
-        assert!(memory(std::process::id()).is_some_and(|bytes| bytes > 1 << 20));
+        assert!(peak_resident_bytes(std::process::id()).is_some_and(|bytes| bytes > 1 << 20));
     }
 }

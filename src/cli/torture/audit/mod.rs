@@ -16,27 +16,27 @@ use raftmap::check::{self, Call, History, Operation, Outcome, Verdict};
 use raftmap::lines;
 use raftmap::{Clerk, Command};
 
-use super::clients::Shared;
+use super::clients::SharedState;
 use super::cluster::outcomes;
-use super::ledger::{Ledger, Unwritable};
+use super::ledger::{Ledger, LedgerWriteError};
 use super::settings::{PAIR_BYTES, SETTLE_TIMEOUT};
-use super::stats::{Problem, Tally};
+use super::stats::{Problem, RunStats};
 
-pub(crate) use self::bounds::within_bounds;
-pub(crate) use self::settle::{come_to_rest, one_cluster, one_leader};
+pub(crate) use self::bounds::check_resource_bounds;
+pub(crate) use self::settle::{check_one_cluster_id, wait_for_leader, wait_until_settled};
 
-const POLL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of past cycles whose keys are retained.
 const CYCLES_KEPT: usize = 2;
 /// The number of cycles with live keys: the current one and the retained ones.
-pub(crate) const CYCLES_OPEN: usize = CYCLES_KEPT + 1;
+pub(crate) const CYCLES_LIVE: usize = CYCLES_KEPT + 1;
 
 /// An ordinary client that reads all keys after each cycle, and remembers the results of earlier cycles.
 pub(crate) struct Auditor {
     id: u32,
     number: u32,
     clerk: Clerk,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     ledger: Ledger,
     older: VecDeque<BTreeMap<String, Outcome>>,
     /// The peak total size of the keys and values of all retained cycles.
@@ -45,7 +45,7 @@ pub(crate) struct Auditor {
 
 impl Auditor {
     /// `id` is the next client id after the workload's clients.
-    pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<Shared>, ledger: Ledger) -> Self {
+    pub(crate) fn new(id: u32, clerk: Clerk, shared: Arc<SharedState>, ledger: Ledger) -> Self {
         let (clerk, older) = (clerk.with_deadline(SETTLE_TIMEOUT), VecDeque::new());
         Self { id, number: 0, clerk, shared, ledger, older, map_bytes: 0 }
     }
@@ -62,7 +62,7 @@ impl Auditor {
     pub(crate) async fn audit(
         &mut self,
         mut history: History,
-        tally: &mut Tally,
+        stats: &mut RunStats,
     ) -> Result<Verdict, Problem> {
         let names: Vec<Vec<u8>> = history.keys().map(|key| history.name(key).to_vec()).collect();
         let mut seen = BTreeMap::new();
@@ -74,7 +74,7 @@ impl Auditor {
             history.set_last(place, value);
             seen.insert(name, operation.outcome);
         }
-        self.look_back(tally).await?;
+        self.recheck_earlier_cycles(stats).await?;
         self.older.push_back(seen);
         self.map_bytes = self.map_bytes.max(self.older.iter().flatten().map(pair_bytes).sum());
         let checked = tokio::task::spawn_blocking(move || check::check(&history)).await;
@@ -82,14 +82,14 @@ impl Auditor {
     }
 
     /// Checks that the keys of earlier cycles, which are no longer written, kept their values and versions.
-    async fn look_back(&mut self, tally: &mut Tally) -> Result<(), Problem> {
+    async fn recheck_earlier_cycles(&mut self, stats: &mut RunStats) -> Result<(), Problem> {
         let older = std::mem::take(&mut self.older);
         for (name, before) in older.iter().flatten() {
             let (now, _) = self.read(name).await?;
-            tally.read_again += 1;
-            if answer(now.outcome) != answer(*before) {
-                tally.changed_later += 1;
-                tally.problem(format!("{name} changed after its last write: {before:?}, now {now:?}"));
+            stats.read_again += 1;
+            if reply_of(now.outcome) != reply_of(*before) {
+                stats.changed_later += 1;
+                stats.add_problem(format!("{name} changed after its last write: {before:?}, now {now:?}"));
             }
         }
         self.older = older;
@@ -100,7 +100,7 @@ impl Auditor {
     ///
     /// # Errors
     /// A key could not be deleted.
-    pub(crate) async fn sweep(&mut self) -> Result<(), Problem> {
+    pub(crate) async fn delete_old_cycles(&mut self) -> Result<(), Problem> {
         while self.older.len() > CYCLES_KEPT {
             for name in self.older.pop_front().unwrap_or_default().into_keys() {
                 self.remove(&name).await?;
@@ -113,23 +113,29 @@ impl Auditor {
         let mut operation = self.operation(Call::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
-            let (returned_ns, reply) = (self.shared.now(), outcomes::found(found.as_ref()));
+            let (returned_ns, reply) = (self.shared.now(), outcomes::read_reply(found.as_ref()));
             operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
         let written =
             self.ledger.written(|| lines::line(&operation, name.as_bytes(), value.as_deref())).await;
-        written.map_err(ledger)?;
+        written.map_err(ledger_problem)?;
         read.map_err(|error| format!("cannot read {name} after healing: {error}"))?;
         Ok((operation, value.unwrap_or_default()))
     }
 
     async fn remove(&mut self, name: &str) -> Result<(), Problem> {
         let mut operation = self.operation(Call::Delete);
-        self.ledger.synced(|| lines::line(&operation, name.as_bytes(), None)).await.map_err(ledger)?;
+        self.ledger
+            .append_and_sync(|| lines::line(&operation, name.as_bytes(), None))
+            .await
+            .map_err(ledger_problem)?;
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
-        operation.outcome = outcomes::outcome(&written, self.shared.now());
-        self.ledger.written(|| lines::line(&operation, name.as_bytes(), None)).await.map_err(ledger)?;
+        operation.outcome = outcomes::write_outcome(&written, self.shared.now());
+        self.ledger
+            .written(|| lines::line(&operation, name.as_bytes(), None))
+            .await
+            .map_err(ledger_problem)?;
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
     }
 
@@ -142,7 +148,7 @@ impl Auditor {
     }
 }
 
-fn answer(outcome: Outcome) -> Option<check::Reply> {
+fn reply_of(outcome: Outcome) -> Option<check::Reply> {
     match outcome {
         Outcome::Done { reply, .. } => Some(reply),
         Outcome::Unknown | Outcome::Refused { .. } => None,
@@ -151,14 +157,14 @@ fn answer(outcome: Outcome) -> Option<check::Reply> {
 
 /// The bytes that a key and its value take in the map.
 fn pair_bytes((key, outcome): (&String, &Outcome)) -> u64 {
-    let value = match answer(*outcome) {
+    let value = match reply_of(*outcome) {
         Some(check::Reply::Found { value, .. }) => value.length(),
         _ => 0,
     };
     key.len() as u64 + u64::from(value) + PAIR_BYTES
 }
 
-pub(crate) fn ledger(_: Unwritable) -> Problem {
+pub(crate) fn ledger_problem(_: LedgerWriteError) -> Problem {
     "the ledger cannot be written".into()
 }
 

@@ -5,33 +5,38 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-use super::POLL;
+use super::POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::{Nodes, leader_of};
-use crate::cli::torture::stats::{Problem, Tally};
+use crate::cli::torture::stats::{Problem, RunStats};
 
 /// Waits until the healed nodes have settled: one leader, space on all disks, equal replicas, one cluster id. A node that exited
 /// unexpectedly has already been reported, and is left out.
 ///
 /// # Errors
 /// One of these conditions did not hold in time.
-pub(crate) async fn come_to_rest(
+pub(crate) async fn wait_until_settled(
     nodes: &mut Nodes,
-    patience: Duration,
-    tally: &mut Tally,
+    timeout: Duration,
+    stats: &mut RunStats,
 ) -> Result<(), Problem> {
-    one_leader(nodes, patience).await?;
-    room_again(nodes, patience).await?;
-    equal_replicas(nodes, patience, tally).await?;
-    one_cluster(nodes, &[], tally).await
+    wait_for_leader(nodes, timeout).await?;
+    wait_for_disk_space(nodes, timeout).await?;
+    wait_for_equal_replicas(nodes, timeout, stats).await?;
+    check_one_cluster_id(nodes, &[], stats).await
 }
 
 /// Checks that every node except `strangers` reports the run's first cluster id.
 ///
 /// # Errors
 /// A node reports another cluster id.
-pub(crate) async fn one_cluster(nodes: &Nodes, strangers: &[u64], tally: &mut Tally) -> Result<(), Problem> {
-    for (node, id) in nodes.cluster_ids().await.into_iter().filter(|(node, _)| !strangers.contains(node)) {
-        let first = *tally.cluster_id.get_or_insert(id);
+pub(crate) async fn check_one_cluster_id(
+    nodes: &Nodes,
+    foreign_nodes: &[u64],
+    stats: &mut RunStats,
+) -> Result<(), Problem> {
+    for (node, id) in nodes.cluster_ids().await.into_iter().filter(|(node, _)| !foreign_nodes.contains(node))
+    {
+        let first = *stats.cluster_id.get_or_insert(id);
         if id != first {
             return Err(format!(
                 "a second cluster was bootstrapped: node {node} belongs to cluster {id}, not to {first}"
@@ -45,15 +50,15 @@ pub(crate) async fn one_cluster(nodes: &Nodes, strangers: &[u64], tally: &mut Ta
 ///
 /// # Errors
 /// `limit` passed, or a node exited unexpectedly.
-pub(crate) async fn one_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64, Problem> {
+pub(crate) async fn wait_for_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64, Problem> {
     let begun = Instant::now();
     while begun.elapsed() < limit {
-        nodes.ended_by_itself().map_or(Ok(()), |ended| Err(ended.words))?;
+        nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
         let statuses = nodes.statuses_after(begun.elapsed()).await;
-        if let Some(leader) = leader_of(&statuses).filter(|_| statuses.len() == nodes.running()) {
+        if let Some(leader) = leader_of(&statuses).filter(|_| statuses.len() == nodes.running_count()) {
             return Ok(leader);
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
     Err(format!("the nodes did not all agree on a leader within {limit:?}"))
 }
@@ -61,53 +66,60 @@ pub(crate) async fn one_leader(nodes: &mut Nodes, limit: Duration) -> Result<u64
 /// Waits until every running node responds and none reports a full disk.
 ///
 /// # Errors
-/// A node still reports a full disk or does not respond after `patience`.
-async fn room_again(nodes: &Nodes, patience: Duration) -> Result<(), Problem> {
+/// A node still reports a full disk or does not respond after `timeout`.
+async fn wait_for_disk_space(nodes: &Nodes, timeout: Duration) -> Result<(), Problem> {
     let begun = Instant::now();
     loop {
         let statuses = nodes.statuses_after(begun.elapsed()).await;
         let has_room = |id: &u64| statuses.get(id).is_some_and(|status| !status.no_space);
-        let running = nodes.ids().into_iter().filter(|id| nodes.runs(*id));
+        let running = nodes.ids().into_iter().filter(|id| nodes.is_running(*id));
         let full: Vec<u64> = running.filter(|id| !has_room(id)).collect();
         if full.is_empty() {
             return Ok(());
         }
-        if begun.elapsed() >= patience {
+        if begun.elapsed() >= timeout {
             return Err(format!(
-                "nodes {full:?} report a full disk or do not respond, {patience:?} after space was freed"
+                "nodes {full:?} report a full disk or do not respond, {timeout:?} after space was freed"
             ));
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Waits until all nodes have the same applied index, and compares their digests.
 ///
 /// # Errors
-/// The applied indexes do not converge within `patience`, or the digests differ.
-async fn equal_replicas(nodes: &mut Nodes, patience: Duration, tally: &mut Tally) -> Result<(), Problem> {
+/// The applied indexes do not converge within `timeout`, or the digests differ.
+async fn wait_for_equal_replicas(
+    nodes: &mut Nodes,
+    timeout: Duration,
+    stats: &mut RunStats,
+) -> Result<(), Problem> {
     let begun = Instant::now();
     let mut digests = BTreeMap::new();
-    while begun.elapsed() < patience {
-        nodes.ended_by_itself().map_or(Ok(()), |ended| Err(ended.words))?;
+    while begun.elapsed() < timeout {
+        nodes.take_unexpected_exit().map_or(Ok(()), |ended| Err(ended.message))?;
         digests = nodes.digests().await;
-        if let Some(equal) = are_equal(&digests).filter(|_| digests.len() == nodes.running()) {
-            tally.replicas_equal = Some(equal);
-            return if equal { Ok(()) } else { Err(format!("replicas differ: {}", words(&digests))) };
+        if let Some(equal) = are_digests_equal(&digests).filter(|_| digests.len() == nodes.running_count()) {
+            stats.replicas_equal = Some(equal);
+            return if equal { Ok(()) } else { Err(format!("replicas differ: {}", digests_text(&digests))) };
         }
-        sleep(POLL).await;
+        sleep(POLL_INTERVAL).await;
     }
-    Err(format!("the replicas did not reach the same applied index within {patience:?}: {}", words(&digests)))
+    Err(format!(
+        "the replicas did not reach the same applied index within {timeout:?}: {}",
+        digests_text(&digests)
+    ))
 }
 
 /// Returns [`None`] if the applied indexes differ.
-fn are_equal(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> Option<bool> {
+fn are_digests_equal(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> Option<bool> {
     let (applied, digest) = digests.values().next()?;
     let at_one = digests.values().all(|(index, _)| index == applied);
     at_one.then(|| digests.values().all(|(_, other)| other == digest))
 }
 
-fn words(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> String {
+fn digests_text(digests: &BTreeMap<u64, (u64, [u8; 32])>) -> String {
     let node = |(id, (index, digest)): (&u64, &(u64, [u8; 32]))| {
         let [a, b, c, d, ..] = digest;
         format!("node {id} at {index} {a:02x}{b:02x}{c:02x}{d:02x}")
@@ -122,10 +134,10 @@ mod tests {
     #[test]
     fn one_different_digest_is_seen_once_all_are_at_one_index() {
         let mut digests: BTreeMap<u64, (u64, [u8; 32])> = (1..=3).map(|id| (id, (7, [9; 32]))).collect();
-        assert_eq!(are_equal(&digests), Some(true));
+        assert_eq!(are_digests_equal(&digests), Some(true));
         digests.insert(3, (7, [8; 32]));
-        assert_eq!(are_equal(&digests), Some(false));
+        assert_eq!(are_digests_equal(&digests), Some(false));
         digests.insert(3, (8, [9; 32]));
-        assert_eq!(are_equal(&digests), None);
+        assert_eq!(are_digests_equal(&digests), None);
     }
 }

@@ -6,12 +6,12 @@ use std::path::{Path, PathBuf};
 use crate::cli::exit::Failure;
 
 #[derive(Debug)]
-pub(crate) enum Place {
+pub(crate) enum RunDirectory {
     Given(PathBuf),
     Temporary(tempfile::TempDir),
 }
 
-impl Place {
+impl RunDirectory {
     /// The given directory, which must be empty, or a temporary one whose name begins with `prefix`.
     pub(crate) fn new(given: Option<&Path>, prefix: &str) -> Result<Self, Failure> {
         let Some(dir) = given else {
@@ -39,11 +39,11 @@ impl Place {
         }
     }
 
-    /// Returns the directory's path if it is kept. A temporary directory is deleted if `served` is true.
-    pub(crate) fn leave(self, served: bool) -> Option<PathBuf> {
+    /// Returns the directory's path if it is kept. A temporary directory is deleted if `is_disposable` is true.
+    pub(crate) fn keep_or_delete(self, is_disposable: bool) -> Option<PathBuf> {
         match self {
             Self::Given(dir) => Some(dir),
-            Self::Temporary(_) if served => None,
+            Self::Temporary(_) if is_disposable => None,
             Self::Temporary(dir) => Some(dir.keep()),
         }
     }
@@ -62,22 +62,22 @@ mod tests {
     fn a_directory_with_something_in_it_is_refused() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let fresh = dir.path().join("run");
-        assert!(Place::new(Some(&fresh), "").is_ok(), "it is made");
-        assert!(Place::new(Some(&fresh), "").is_ok(), "it is still empty");
+        assert!(RunDirectory::new(Some(&fresh), "").is_ok(), "it is made");
+        assert!(RunDirectory::new(Some(&fresh), "").is_ok(), "it is still empty");
         std::fs::write(fresh.join("node-1.log"), b"").expect("written");
-        assert!(Place::new(Some(&fresh), "").is_err());
+        assert!(RunDirectory::new(Some(&fresh), "").is_err());
     }
 
     #[test]
     fn data_is_kept_where_there_is_something_to_look_at() {
-        let place = Place::new(None, "raftmap-test-").expect("temporary directory");
-        let path = place.path().to_owned();
-        assert_eq!(place.leave(false).as_deref(), Some(path.as_path()));
+        let directory = RunDirectory::new(None, "raftmap-test-").expect("temporary directory");
+        let path = directory.path().to_owned();
+        assert_eq!(directory.keep_or_delete(false).as_deref(), Some(path.as_path()));
         assert!(path.exists());
         std::fs::remove_dir(path).expect("removed");
-        let place = Place::new(None, "raftmap-test-").expect("temporary directory");
-        let path = place.path().to_owned();
-        assert_eq!(place.leave(true), None);
+        let directory = RunDirectory::new(None, "raftmap-test-").expect("temporary directory");
+        let path = directory.path().to_owned();
+        assert_eq!(directory.keep_or_delete(true), None);
         assert!(!path.exists());
     }
 }

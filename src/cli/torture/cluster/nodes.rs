@@ -16,10 +16,10 @@ use raftmap::storage::os::lock_holder;
 use raftmap::{Address, ClusterUuid, ConnectOptions, NodeStatus};
 use tokio::process::{Child, Command};
 
-use crate::cli::random::{Random, fresh_seed};
-use crate::cli::terminal::output::LISTENS;
+use crate::cli::random::{Random, random_seed};
+use crate::cli::terminal::output::LISTENS_ON;
 use crate::cli::terminal::signals::{self, Signal};
-use crate::cli::torture::large::Machines;
+use crate::cli::torture::large::NodeMemories;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
 
 /// The nodes' ports, below the ephemeral range. Otherwise a client socket could take the port of a node that is briefly down.
@@ -27,17 +27,17 @@ const PORTS: std::ops::Range<u16> = 12_000..32_000;
 /// Ports tried before giving up.
 const PORT_TRIES: usize = 1_000;
 /// The timeout of a status request.
-const STATUS_WAIT: Duration = Duration::from_millis(500);
+const STATUS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Longer, for busy machines, because a node that times out escapes the check of its cluster id.
-const CLUSTER_WAIT: Duration = Duration::from_secs(3);
+const CLUSTER_ID_TIMEOUT: Duration = Duration::from_secs(3);
 /// The digest of a large map takes time to compute.
-const DIGEST_WAIT: Duration = Duration::from_secs(10);
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The number of log lines quoted when a node exits unexpectedly.
-const LAST_LINES: usize = 3;
+const QUOTED_LOG_LINES: usize = 3;
 
 /// What a node's command line says about the other members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Line {
+pub(crate) enum PeerFlags {
     /// `--peers`: a majority with empty data directories bootstraps a cluster.
     #[default]
     Peers,
@@ -53,7 +53,7 @@ pub(crate) struct Nodes {
     /// Extra `serve` arguments for all nodes.
     settings: Vec<String>,
     /// With `--large`, their memories.
-    machines: Option<Machines>,
+    memories: Option<NodeMemories>,
     members: BTreeMap<u64, Member>,
     /// Holding a TCP port of the same number keeps other runs from choosing it.
     reserved: Vec<TcpListener>,
@@ -63,20 +63,20 @@ struct Member {
     address: SocketAddr,
     /// The addresses of all nodes, as given to this node.
     peers: BTreeMap<u64, SocketAddr>,
-    line: Line,
+    peer_flags: PeerFlags,
     child: Option<Child>,
     /// The size of the node's log file before its latest start.
-    said_before: u64,
+    log_bytes_before: u64,
 }
 
 /// A node that exited unexpectedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Ended {
+pub(crate) struct UnexpectedExit {
     pub(crate) node: u64,
     /// `None` if a signal ended the process.
     pub(crate) code: Option<i32>,
     /// A description that includes the node's last log lines.
-    pub(crate) words: String,
+    pub(crate) message: String,
 }
 
 impl Nodes {
@@ -91,12 +91,12 @@ impl Nodes {
         let member = |address: &SocketAddr| Member {
             address: *address,
             peers: addresses.clone(),
-            line: Line::default(),
+            peer_flags: PeerFlags::default(),
             child: None,
-            said_before: 0,
+            log_bytes_before: 0,
         };
         let members = addresses.iter().map(|(id, address)| (*id, member(address))).collect();
-        Ok(Self { dir: dir.to_owned(), settings: Vec::new(), machines: None, members, reserved })
+        Ok(Self { dir: dir.to_owned(), settings: Vec::new(), memories: None, members, reserved })
     }
 
     /// Sets extra `serve` arguments for all nodes.
@@ -105,48 +105,48 @@ impl Nodes {
     }
 
     /// Gives each node a `--memory`.
-    pub(crate) fn on_machines(self, seed: u64) -> Self {
-        Self { machines: Some(Machines::new(seed, &self.ids())), ..self }
+    pub(crate) fn with_memory_limits(self, seed: u64) -> Self {
+        Self { memories: Some(NodeMemories::new(seed, &self.ids())), ..self }
     }
 
     /// Whether the map is to outgrow the nodes' memory.
-    pub(crate) fn are_small(&self) -> bool {
-        self.machines.is_some()
+    pub(crate) fn have_memory_limits(&self) -> bool {
+        self.memories.is_some()
     }
 
     /// Draws a node's `--memory` anew, if it has one.
-    pub(crate) fn renew_machine(&mut self, id: u64) {
-        self.machines.iter_mut().for_each(|machines| machines.renew(id));
+    pub(crate) fn redraw_memory(&mut self, id: u64) {
+        self.memories.iter_mut().for_each(|memories| memories.renew(id));
     }
 
     /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know
     /// only each other.
-    pub(crate) fn elsewhere(&self, dir: &Path) -> io::Result<Self> {
+    pub(crate) fn at_new_addresses(&self, dir: &Path) -> io::Result<Self> {
         let mut nodes = Self {
             settings: self.settings.clone(),
-            machines: self.machines.clone(),
+            memories: self.memories.clone(),
             ..Self::new(dir, self.members.len() as u64)?
         };
-        nodes.set_line(&self.ids(), Line::Join);
+        nodes.set_peer_flags(&self.ids(), PeerFlags::Join);
         Ok(nodes)
     }
 
     /// Gives these nodes another command line, from their next start on.
-    pub(crate) fn set_line(&mut self, ids: &[u64], line: Line) {
+    pub(crate) fn set_peer_flags(&mut self, ids: &[u64], peer_flags: PeerFlags) {
         for (_, member) in self.members.iter_mut().filter(|(id, _)| ids.contains(id)) {
-            member.line = line;
+            member.peer_flags = peer_flags;
         }
     }
 
     /// Gives `node` this address for `peer`, effective from its next start.
-    pub(crate) fn place(&mut self, node: u64, peer: u64, address: SocketAddr) {
+    pub(crate) fn set_peer_address(&mut self, node: u64, peer: u64, address: SocketAddr) {
         if let Some(member) = self.members.get_mut(&node) {
             member.peers.insert(peer, address);
         }
     }
 
     /// Moves a node to a new address from its next start. The other nodes are not told.
-    pub(crate) fn move_away(&mut self, id: u64) -> io::Result<()> {
+    pub(crate) fn move_to_new_address(&mut self, id: u64) -> io::Result<()> {
         let (address, held) = free_address()?;
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
         member.address = address;
@@ -159,12 +159,12 @@ impl Nodes {
     }
 
     /// The number of nodes that are running, as last observed.
-    pub(crate) fn running(&self) -> usize {
+    pub(crate) fn running_count(&self) -> usize {
         self.members.values().filter(|member| member.child.is_some()).count()
     }
 
     /// Whether a node is running, as last observed.
-    pub(crate) fn runs(&self, id: u64) -> bool {
+    pub(crate) fn is_running(&self, id: u64) -> bool {
         self.members.get(&id).is_some_and(|member| member.child.is_some())
     }
 
@@ -192,7 +192,7 @@ impl Nodes {
     }
 
     /// A running node's process id.
-    pub(crate) fn process(&self, id: u64) -> Option<u32> {
+    pub(crate) fn pid(&self, id: u64) -> Option<u32> {
         self.members.get(&id)?.child.as_ref()?.id()
     }
 
@@ -201,10 +201,10 @@ impl Nodes {
         let log = OpenOptions::new().create(true).append(true).open(self.log_path(id))?;
         let dir = self.directory(id);
         let Some(member) = self.members.get_mut(&id) else { return Err(io::ErrorKind::NotFound.into()) };
-        member.said_before = log.metadata()?.len();
+        member.log_bytes_before = log.metadata()?.len();
         let mut command = Command::new(std::env::current_exe()?);
         // The caller's variables describe a real node, with its identity and its cluster.
-        for variable in crate::cli::commands::serve::variables() {
+        for variable in crate::cli::commands::serve::environment_variables() {
             command.env_remove(variable);
         }
         command
@@ -215,7 +215,7 @@ impl Nodes {
             .args(["--listen", &member.address.to_string()])
             .args(member.arguments(id))
             .args(&self.settings)
-            .args(self.machines.iter().filter_map(|all| Some(format!("--memory={}B", all.memory(id)?))))
+            .args(self.memories.iter().filter_map(|all| Some(format!("--memory={}B", all.memory(id)?))))
             .arg("--exit-with-stdin")
             .stdin(Stdio::piped())
             .stdout(Stdio::null())
@@ -233,24 +233,24 @@ impl Nodes {
     }
 
     /// Whether a running node holds the lock on its data directory.
-    pub(crate) fn has_opened(&self, id: u64) -> bool {
-        self.process(id).is_some_and(|process| lock_holder(&self.directory(id)) == Some(process))
+    pub(crate) fn holds_directory_lock(&self, id: u64) -> bool {
+        self.pid(id).is_some_and(|process| lock_holder(&self.directory(id)) == Some(process))
     }
 
     /// Whether a node has reported opening its write-ahead log since its latest start.
     pub(crate) fn has_recovered(&self, id: u64) -> bool {
-        self.has_said(id, LISTENS)
+        self.has_logged(id, LISTENS_ON)
     }
 
     /// Whether a node has logged this text since its latest start.
-    pub(crate) fn has_said(&self, id: u64, words: &str) -> bool {
-        self.has_said_since(id, self.members.get(&id).map_or(0, |member| member.said_before), words)
+    pub(crate) fn has_logged(&self, id: u64, message: &str) -> bool {
+        self.has_logged_since(id, self.members.get(&id).map_or(0, |member| member.log_bytes_before), message)
     }
 
     /// Whether a node has logged this text since its log file had `before` bytes.
-    pub(crate) fn has_said_since(&self, id: u64, before: u64, words: &str) -> bool {
-        let said = fs::read(self.log_path(id)).unwrap_or_default();
-        String::from_utf8_lossy(said.get(before as usize..).unwrap_or_default()).contains(words)
+    pub(crate) fn has_logged_since(&self, id: u64, before: u64, message: &str) -> bool {
+        let logged = fs::read(self.log_path(id)).unwrap_or_default();
+        String::from_utf8_lossy(logged.get(before as usize..).unwrap_or_default()).contains(message)
     }
 
     /// The size of a node's log file.
@@ -276,26 +276,26 @@ impl Nodes {
 
     /// Sends a node a signal. Returns `false` if the node is not running.
     pub(crate) fn signal(&self, id: u64, signal: Signal) -> io::Result<bool> {
-        self.process(id).map_or(Ok(false), |process| signals::send(process, signal))
+        self.pid(id).map_or(Ok(false), |process| signals::send(process, signal))
     }
 
     /// Returns a node that exited unexpectedly, if there is one.
-    pub(crate) fn ended_by_itself(&mut self) -> Option<Ended> {
+    pub(crate) fn take_unexpected_exit(&mut self) -> Option<UnexpectedExit> {
         let ended = self.members.iter_mut().find_map(|(id, member)| {
             let status = member.child.as_mut()?.try_wait().ok()??;
             member.child = None;
             Some((*id, status))
         });
-        ended.map(|(id, status)| self.describe_end(id, status))
+        ended.map(|(id, status)| self.describe_exit(id, status))
     }
 
-    fn describe_end(&self, id: u64, status: ExitStatus) -> Ended {
+    fn describe_exit(&self, id: u64, status: ExitStatus) -> UnexpectedExit {
         let log = fs::read(self.log_path(id)).unwrap_or_default();
         let log = String::from_utf8_lossy(&log).into_owned();
         let lines: Vec<&str> = log.lines().collect();
-        let last = lines.get(lines.len().saturating_sub(LAST_LINES)..).unwrap_or_default().join(" | ");
-        let words = format!("node {id} exited unexpectedly ({status}): {last}");
-        Ended { node: id, code: status.code(), words }
+        let last = lines.get(lines.len().saturating_sub(QUOTED_LOG_LINES)..).unwrap_or_default().join(" | ");
+        let message = format!("node {id} exited unexpectedly ({status}): {last}");
+        UnexpectedExit { node: id, code: status.code(), message }
     }
 
     fn log_path(&self, id: u64) -> PathBuf {
@@ -308,57 +308,58 @@ impl Nodes {
     }
 
     /// As [`statuses`](Self::statuses), for a caller that has polled in vain for `waited`. The timeout grows with that time,
-    /// because a busy machine may never get a response from all nodes within [`STATUS_WAIT`].
+    /// because a busy machine may never get a response from all nodes within [`STATUS_TIMEOUT`].
     pub(crate) async fn statuses_after(&self, waited: Duration) -> BTreeMap<u64, NodeStatus> {
-        let timeout = STATUS_WAIT.max(waited / 2);
-        let ask = |address| async move {
+        let timeout = STATUS_TIMEOUT.max(waited / 2);
+        let query = |address| async move {
             raftmap::admin::status(address, &ConnectOptions::default(), timeout).await.ok()
         };
-        self.ask_all(ask).await
+        self.query_running_nodes(query).await
     }
 
     /// The applied index and digest of each running node that responds.
     pub(crate) async fn digests(&self) -> BTreeMap<u64, (u64, [u8; 32])> {
-        let ask = |address| async move {
-            raftmap::admin::digest(address, &ConnectOptions::default(), DIGEST_WAIT).await.ok()
+        let query = |address| async move {
+            raftmap::admin::digest(address, &ConnectOptions::default(), DIGEST_TIMEOUT).await.ok()
         };
-        self.ask_all(ask).await
+        self.query_running_nodes(query).await
     }
 
     /// The cluster id of each running node that responds and has one.
     pub(crate) async fn cluster_ids(&self) -> BTreeMap<u64, ClusterUuid> {
-        let ask = |address| async move {
-            raftmap::admin::cluster_info(address, &ConnectOptions::default(), CLUSTER_WAIT)
+        let query = |address| async move {
+            raftmap::admin::cluster_info(address, &ConnectOptions::default(), CLUSTER_ID_TIMEOUT)
                 .await
                 .ok()?
                 .cluster_id
         };
-        self.ask_all(ask).await
+        self.query_running_nodes(query).await
     }
 
     /// The sum of a counter over the running nodes, since their latest starts.
-    pub(crate) async fn counted(&self, name: &str) -> u64 {
+    pub(crate) async fn counter_sum(&self, name: &str) -> u64 {
         self.counters().await.values().filter_map(|counters| counters.get(name)).sum()
     }
 
     /// The counters of each running node that responds.
     pub(crate) async fn counters(&self) -> BTreeMap<u64, BTreeMap<String, u64>> {
-        let ask = |address| async move {
-            let metrics = raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_WAIT).await;
+        let query = |address| async move {
+            let metrics = raftmap::admin::metrics(address, &ConnectOptions::default(), STATUS_TIMEOUT).await;
             Some(metrics.ok()?.counters)
         };
-        self.ask_all(ask).await
+        self.query_running_nodes(query).await
     }
 
-    async fn ask_all<T, F>(&self, ask: impl Fn(SocketAddr) -> F) -> BTreeMap<u64, T>
+    async fn query_running_nodes<T, F>(&self, query: impl Fn(SocketAddr) -> F) -> BTreeMap<u64, T>
     where
         T: Send + 'static,
         F: Future<Output = Option<T>> + Send + 'static,
     {
         let running = self.members.iter().filter(|(_, member)| member.child.is_some());
-        let asked: Vec<_> = running.map(|(id, member)| (*id, tokio::spawn(ask(member.address)))).collect();
+        let requests: Vec<_> =
+            running.map(|(id, member)| (*id, tokio::spawn(query(member.address)))).collect();
         let mut answers = BTreeMap::new();
-        for (id, answer) in asked {
+        for (id, answer) in requests {
             if let Ok(Some(answer)) = answer.await {
                 answers.insert(id, answer);
             }
@@ -372,16 +373,16 @@ impl Member {
         self.peers.get(&id).copied().unwrap_or(self.address)
     }
 
-    /// The `serve` arguments for this member's [`Line`].
+    /// The `serve` arguments for this member's [`PeerFlags`].
     fn arguments(&self, id: u64) -> Vec<String> {
         let list = |item: fn((&u64, &SocketAddr)) -> String| {
             self.peers.iter().map(item).collect::<Vec<_>>().join(",")
         };
         let advertise = format!("--advertise={}", self.advertised(id));
-        match self.line {
-            Line::Peers => vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))],
-            Line::Join => vec![advertise, "--join".into(), list(|(_, address)| address.to_string())],
-            Line::Alone => vec![advertise],
+        match self.peer_flags {
+            PeerFlags::Peers => vec!["--peers".into(), list(|(peer, address)| format!("{peer}={address}"))],
+            PeerFlags::Join => vec![advertise, "--join".into(), list(|(_, address)| address.to_string())],
+            PeerFlags::Alone => vec![advertise],
         }
     }
 }
@@ -394,7 +395,7 @@ pub(crate) fn leader_of(statuses: &BTreeMap<u64, NodeStatus>) -> Option<u64> {
 /// A free loopback address, and the TCP listener that reserves it against other runs.
 fn free_address() -> io::Result<(SocketAddr, TcpListener)> {
     // Not the run's seed: two runs with the same seed may run concurrently.
-    let mut random = Random::new(fresh_seed());
+    let mut random = Random::new(random_seed());
     for _ in 0..PORT_TRIES {
         let port = PORTS.start + random.below(PORTS.len() as u64) as u16;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
@@ -425,10 +426,10 @@ mod tests {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut nodes = Nodes::new(dir.path(), 3).expect("ports");
         assert!(!nodes.has_recovered(1), "it never ran");
-        let words = "raftmap: node 1 listens on 127.0.0.1:1\n";
-        fs::write(nodes.log_path(1), words).expect("written");
+        let message = "raftmap: node 1 listens on 127.0.0.1:1\n";
+        fs::write(nodes.log_path(1), message).expect("written");
         assert!(nodes.has_recovered(1));
-        nodes.members.get_mut(&1).expect("a member").said_before = words.len() as u64;
+        nodes.members.get_mut(&1).expect("a member").log_bytes_before = message.len() as u64;
         assert!(!nodes.has_recovered(1));
     }
 
@@ -436,7 +437,7 @@ mod tests {
     fn a_node_is_told_where_the_others_are_and_may_be_told_otherwise() {
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
         let other = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
-        nodes.place(1, 2, other);
+        nodes.set_peer_address(1, 2, other);
         let (one, two) = (&nodes.members[&1], &nodes.members[&2]);
         assert_eq!((one.peers[&2], one.peers[&3]), (other, nodes.members[&3].address));
         assert_eq!(two.peers.values().copied().collect::<Vec<_>>(), nodes.addresses());

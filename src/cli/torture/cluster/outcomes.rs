@@ -7,7 +7,7 @@ use raftmap::check::{Content, Outcome, Reply};
 use raftmap::{Command, Error, Pending, Reply as Answer, Versioned, Written};
 
 /// The value that a command writes.
-pub(crate) fn written(command: &Command) -> Option<Bytes> {
+pub(crate) fn written_value(command: &Command) -> Option<Bytes> {
     match command {
         Command::Put { value, .. } | Command::Append { value, .. } | Command::CompareAndPut { value, .. } => {
             Some(value.clone())
@@ -17,9 +17,9 @@ pub(crate) fn written(command: &Command) -> Option<Bytes> {
 }
 
 /// A write's outcome. An unknown write may take effect later, or never.
-pub(crate) fn outcome(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
+pub(crate) fn write_outcome(result: &raftmap::Result<Written>, returned_ns: u64) -> Outcome {
     match result {
-        Ok(Written { index, reply }) => match stored(reply) {
+        Ok(Written { index, reply }) => match write_reply(reply) {
             Some(reply) => Outcome::Done { returned_ns, index: *index, reply },
             None => Outcome::Refused { returned_ns },
         },
@@ -29,14 +29,14 @@ pub(crate) fn outcome(result: &raftmap::Result<Written>, returned_ns: u64) -> Ou
     }
 }
 
-/// Retries a write under its original request id until its outcome is known. `patience` returns each attempt's timeout, or `None`
+/// Retries a write under its original request id until its outcome is known. `timeout` returns each attempt's timeout, or `None`
 /// to give up. Any other error leaves the outcome unknown, since the write was already sent, and is reported as an expired
 /// session.
 pub(crate) async fn resolve(
     mut pending: Pending,
-    mut patience: impl FnMut() -> Option<Duration>,
+    mut timeout: impl FnMut() -> Option<Duration>,
 ) -> raftmap::Result<Written> {
-    while let Some(time) = patience() {
+    while let Some(time) = timeout() {
         match pending.resolve(time).await {
             Ok(written) => return Ok(written),
             Err(Error::Unknown(again)) => pending = again,
@@ -47,7 +47,7 @@ pub(crate) async fn resolve(
 }
 
 /// A write's reply, or [`None`] if the write exceeded a limit and was not applied.
-fn stored(answer: &Answer) -> Option<Reply> {
+fn write_reply(answer: &Answer) -> Option<Reply> {
     match answer {
         Answer::Put { version } | Answer::Append { version, .. } | Answer::Swapped { version } => {
             Some(Reply::Stored { version: *version })
@@ -59,7 +59,7 @@ fn stored(answer: &Answer) -> Option<Reply> {
 }
 
 /// A read's reply.
-pub(crate) fn found(found: Option<&Versioned>) -> Reply {
+pub(crate) fn read_reply(found: Option<&Versioned>) -> Reply {
     match found {
         Some(found) => Reply::Found { version: found.version, value: Content::of(&found.value) },
         None => Reply::Absent,

@@ -9,20 +9,20 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use self::report::Summary;
-use super::catalogue::Kind;
-use super::cluster::directory::Place;
+use self::report::DemoSummary;
+use super::catalogue::FaultKind;
+use super::cluster::directory::RunDirectory;
 use super::ledger::{Ledger, LedgerThread};
 use super::report::Report;
-use super::run::{Course, Play};
+use super::run::{RunParameters, TortureRun};
 use crate::cli::args::duration;
 use crate::cli::exit::{Exit, Failure, Outcome, chain};
-use crate::cli::random::fresh_seed;
+use crate::cli::random::random_seed;
 use crate::cli::terminal::output::Style;
 use crate::cli::terminal::signals;
 
 /// The hard limit on a run beyond `--seconds`. The help promises 3 minutes.
-const OVERTIME: Duration = Duration::from_secs(175);
+const OVERTIME_MAX: Duration = Duration::from_secs(175);
 
 const HELP: &str = "\
 Clients append unique tokens to shared keys, and put, compare, delete and get others. At each interval one node gets
@@ -80,44 +80,44 @@ impl Args {
 /// Runs the demo, prints the report, and keeps the data on failure.
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     args.validate()?;
-    let asked = signals::asked_to_stop().map_err(|error| Failure::not_done(chain(&error)))?;
-    let place = Place::new(args.dir.as_deref(), "raftmap-demo-")?;
-    let ledger = ledger(args.history.as_deref())?;
+    let stop_signal = signals::stop_signal_future().map_err(|error| Failure::not_done(chain(&error)))?;
+    let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-demo-")?;
+    let ledger = open_ledger(args.history.as_deref())?;
     let report = Report {
-        seed: args.seed.unwrap_or_else(fresh_seed),
+        seed: args.seed.unwrap_or_else(random_seed),
         nodes: args.nodes,
         clients: args.clients.into(),
-        asked: [Kind::Kill].into(),
+        fault_kinds: [FaultKind::Kill].into(),
         ..Report::default()
     };
     let load = Duration::from_secs(args.seconds);
-    let (dir, kill_every) = (place.path().to_owned(), Some(args.kill_every));
-    let course = Course { dir, load, kill_every, ledger: None };
+    let (dir, kill_every) = (directory.path().to_owned(), Some(args.kill_every));
+    let parameters = RunParameters { dir, load, kill_every, ledger: None };
     // The demo has no graceful stop: a signal ends it at once, without checks.
     let (_never, stop) = watch::channel(None);
-    let mut play = Play::new(report, course, ledger, stop);
-    let limit = load + OVERTIME;
+    let mut torture = TortureRun::new(report, parameters, ledger, stop);
+    let limit = load + OVERTIME_MAX;
     let cut_off = tokio::select! {
-        done = tokio::time::timeout(limit, play.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
-        signal = asked => Some(format!("stopped by {signal}")),
+        done = tokio::time::timeout(limit, torture.run()) => done.is_err().then(|| format!("cut off after {limit:?}")),
+        signal = stop_signal => Some(format!("stopped by {signal}")),
     };
-    let mut summary = Summary(play.end().await);
-    if let Some(words) = cut_off {
-        summary.0.tally.problem(words);
+    let mut summary = DemoSummary(torture.end().await);
+    if let Some(message) = cut_off {
+        summary.0.stats.add_problem(message);
     }
-    summary.0.kept = place.leave(summary.passed());
-    signals::end_at_once();
+    summary.0.kept = directory.keep_or_delete(summary.passed());
+    signals::exit_on_stop_signal();
     style.print(|| summary.to_string(), || summary.json())?;
     Ok(if summary.passed() { Exit::Done } else { Exit::No })
 }
 
 /// Opens the ledger, if requested: a new file, or an existing device or pipe.
-fn ledger(path: Option<&Path>) -> Result<(Ledger, LedgerThread), Failure> {
+fn open_ledger(path: Option<&Path>) -> Result<(Ledger, LedgerThread), Failure> {
     let Some(path) = path else { return Ok(Default::default()) };
     if path.is_file() {
-        let words =
+        let message =
             format!("--history {} exists: name a new file, a history is never overwritten", path.display());
-        return Err(Failure::usage(words));
+        return Err(Failure::usage(message));
     }
     let made: io::Result<_> = File::create(path).and_then(Ledger::in_file);
     made.map_err(|error| Failure::usage(format!("cannot write the history to {}: {error}", path.display())))
@@ -135,7 +135,7 @@ mod tests {
     fn a_history_is_never_written_over() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "kept").unwrap();
-        assert!(ledger(Some(file.path())).is_err());
+        assert!(open_ledger(Some(file.path())).is_err());
         assert_eq!(std::fs::read(file.path()).unwrap(), b"kept");
     }
 
@@ -143,7 +143,7 @@ mod tests {
     fn an_interval_without_a_kill_is_refused_with_both_numbers() {
         assert!(args(4, Duration::from_secs(2)).validate().is_ok());
         let failure = args(2, Duration::from_secs(2)).validate().expect_err("no kill");
-        let words = format!("{failure:?}");
-        assert!(words.contains("--kill-every 2s") && words.contains("--seconds 2"), "{words}");
+        let message = format!("{failure:?}");
+        assert!(message.contains("--kill-every 2s") && message.contains("--seconds 2"), "{message}");
     }
 }

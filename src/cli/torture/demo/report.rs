@@ -7,86 +7,86 @@ use serde_json::{Value, json};
 
 use crate::cli::torture::report::Report;
 
-pub(super) struct Summary(pub(super) Report);
+pub(super) struct DemoSummary(pub(super) Report);
 
-impl Summary {
+impl DemoSummary {
     /// Whether the run is clean and exercised enough to be conclusive.
     pub(super) fn passed(&self) -> bool {
-        self.0.is_clean() && self.says_nothing().is_none()
+        self.0.is_clean() && self.why_inconclusive().is_none()
     }
 
     /// Why the run is inconclusive even if it found no problem.
-    fn says_nothing(&self) -> Option<String> {
-        let tally = &self.0.tally;
-        let nothing = if tally.leaders_killed == 0 {
+    fn why_inconclusive(&self) -> Option<String> {
+        let stats = &self.0.stats;
+        let nothing = if stats.leaders_killed == 0 {
             "no leader was killed"
-        } else if tally.acknowledged_writes == 0 {
+        } else if stats.acknowledged_writes == 0 {
             "no write was acknowledged"
-        } else if tally.answered_reads == 0 {
+        } else if stats.answered_reads == 0 {
             "no read was answered"
-        } else if tally.failovers.is_empty() {
+        } else if stats.failovers.is_empty() {
             "no write was acknowledged after a leader was killed"
-        } else if tally.refused > tally.acknowledged_writes + tally.unknown {
+        } else if stats.refused > stats.acknowledged_writes + stats.unknown {
             "most writes were refused"
         } else {
-            return self.0.is_unsure();
+            return self.0.too_many_inconclusive_checks();
         };
         Some(nothing.to_owned())
     }
 
     fn operations_per_second(&self) -> u64 {
-        let tally = &self.0.tally;
-        let operations = tally.acknowledged() + tally.unknown + tally.refused;
-        (operations as f64 / tally.load.as_secs_f64().max(0.001)).round() as u64
+        let stats = &self.0.stats;
+        let operations = stats.acknowledged() + stats.unknown + stats.refused;
+        (operations as f64 / stats.load.as_secs_f64().max(0.001)).round() as u64
     }
 
     /// The number of findings of one kind, or [`None`] if nothing was checked.
-    fn found(&self, name: &str) -> Option<u64> {
-        (self.0.tally.checks.all() > 0).then(|| self.0.tally.found_of(name))
+    fn findings_of_kind(&self, name: &str) -> Option<u64> {
+        (self.0.stats.checks.all() > 0).then(|| self.0.stats.findings_of_kind(name))
     }
 
     /// Values that were not measured are `null`.
     pub(super) fn json(&self) -> Value {
-        let Report { seed, nodes, clients, tally, kept, .. } = &self.0;
+        let Report { seed, nodes, clients, stats, kept, .. } = &self.0;
         json!({
             "passed": self.passed(),
-            "says_nothing": self.says_nothing(),
+            "says_nothing": self.why_inconclusive(),
             "seed": seed,
             "nodes": nodes,
             "clients": clients,
-            "seconds": tally.load.as_secs(),
+            "seconds": stats.load.as_secs(),
             "ops_per_s": self.operations_per_second(),
-            "acked": tally.acknowledged_writes,
-            "unknown": tally.unknown,
-            "not_done": tally.refused,
-            "reads": tally.answered_reads,
-            "lost": self.found("lost"),
-            "doubled": self.found("doubled"),
-            "reordered": self.found("reordered"),
-            "never_sent": self.found("never sent"),
-            "stale_reads": self.found("stale read"),
-            "torn_reads": self.found("torn read"),
-            "digests_equal": tally.replicas_equal,
-            "kills": tally.processes_killed,
-            "leader_kills": tally.leaders_killed,
-            "restarts": tally.restarts,
-            "failovers": tally.failovers.len(),
-            "failover_p50_ms": median(&tally.failovers).map(milliseconds),
-            "failover_max_ms": tally.failovers.iter().max().copied().map(milliseconds),
-            "problems": tally.problems,
-            "examples": tally.examples,
+            "acked": stats.acknowledged_writes,
+            "unknown": stats.unknown,
+            "not_done": stats.refused,
+            "reads": stats.answered_reads,
+            "lost": self.findings_of_kind("lost"),
+            "doubled": self.findings_of_kind("doubled"),
+            "reordered": self.findings_of_kind("reordered"),
+            "never_sent": self.findings_of_kind("never sent"),
+            "stale_reads": self.findings_of_kind("stale read"),
+            "torn_reads": self.findings_of_kind("torn read"),
+            "digests_equal": stats.replicas_equal,
+            "kills": stats.processes_killed,
+            "leader_kills": stats.leaders_killed,
+            "restarts": stats.restarts,
+            "failovers": stats.failovers.len(),
+            "failover_p50_ms": median(&stats.failovers).map(milliseconds),
+            "failover_max_ms": stats.failovers.iter().max().copied().map(milliseconds),
+            "problems": stats.problems,
+            "examples": stats.examples,
             "dir": kept,
         })
     }
 
     fn write_figures(&self, text: &mut String) -> fmt::Result {
-        let tally = &self.0.tally;
-        let (acked, unknown, reads) = (tally.acknowledged_writes, tally.unknown, tally.answered_reads);
-        writeln!(text, "writes      {acked} acknowledged, {unknown} unknown, {} refused", tally.refused)?;
+        let stats = &self.0.stats;
+        let (acked, unknown, reads) = (stats.acknowledged_writes, stats.unknown, stats.answered_reads);
+        writeln!(text, "writes      {acked} acknowledged, {unknown} unknown, {} refused", stats.refused)?;
         writeln!(text, "reads       {reads}; {} operations/s in all", self.operations_per_second())?;
-        let (kills, leaders, restarts) = (tally.processes_killed, tally.leaders_killed, tally.restarts);
+        let (kills, leaders, restarts) = (stats.processes_killed, stats.leaders_killed, stats.restarts);
         writeln!(text, "kills       {kills}, {leaders} of them leaders; {restarts} restarts")?;
-        match (median(&tally.failovers), tally.failovers.iter().max()) {
+        match (median(&stats.failovers), stats.failovers.iter().max()) {
             (Some(median), Some(most)) => {
                 let (median, most) = (milliseconds(median), milliseconds(*most));
                 writeln!(
@@ -107,30 +107,30 @@ impl Summary {
             ("stale read", "stale reads"),
             ("torn read", "torn reads"),
         ];
-        let found = |(name, words)| self.found(name).map(|count| format!("{count} {words}"));
+        let found = |(name, label)| self.findings_of_kind(name).map(|count| format!("{count} {label}"));
         match kinds.into_iter().map(found).collect::<Option<Vec<_>>>() {
             Some(found) => writeln!(text, "checked     {}", found.join(", "))?,
             None => writeln!(text, "checked     no: the run did not get that far")?,
         }
-        let digests = match self.0.tally.replicas_equal {
+        let digests = match self.0.stats.replicas_equal {
             Some(true) => "equal on all nodes",
             Some(false) => "NOT equal",
             None => "not compared",
         };
         writeln!(text, "replicas    {digests}")?;
-        if self.0.tally.unresolved > 0 {
-            writeln!(text, "  {} calls unresolved after healing", self.0.tally.unresolved)?;
+        if self.0.stats.unresolved > 0 {
+            writeln!(text, "  {} calls unresolved after healing", self.0.stats.unresolved)?;
         }
-        self.0.tally.words().iter().try_for_each(|words| writeln!(text, "  {words}"))
+        self.0.stats.failure_messages().iter().try_for_each(|message| writeln!(text, "  {message}"))
     }
 }
 
-impl fmt::Display for Summary {
+impl fmt::Display for DemoSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (mut text, seed) = (String::new(), self.0.seed);
         self.write_figures(&mut text)?;
         self.write_checks(&mut text)?;
-        match (self.passed(), self.says_nothing()) {
+        match (self.passed(), self.why_inconclusive()) {
             (true, _) => write!(text, "all is well (seed {seed})"),
             (false, Some(why)) => write!(text, "NOT PASSED: {why} (seed {seed})"),
             (false, None) => write!(text, "NOT PASSED (seed {seed})"),
@@ -158,10 +158,10 @@ mod tests {
     use raftmap::check::{Budget, Checks};
 
     use super::*;
-    use crate::cli::torture::stats::Tally;
+    use crate::cli::torture::stats::RunStats;
 
-    fn sound() -> Summary {
-        let tally = Tally {
+    fn passing_summary() -> DemoSummary {
+        let stats = RunStats {
             load: Duration::from_secs(2),
             acknowledged_writes: 3,
             unknown: 1,
@@ -172,9 +172,9 @@ mod tests {
             failovers: vec![Duration::from_millis(400)],
             replicas_equal: Some(true),
             checks: Checks { answers: Budget { checks: 1_999, unknown: 1 }, ..Checks::default() },
-            ..Tally::default()
+            ..RunStats::default()
         };
-        Summary(Report { seed: 7, tally, complete: true, ..Report::default() })
+        DemoSummary(Report { seed: 7, stats, complete: true, ..Report::default() })
     }
 
     #[test]
@@ -187,22 +187,22 @@ mod tests {
 
     #[test]
     fn one_thing_wrong_is_enough_to_fail() {
-        assert!(sound().passed(), "{}", sound());
+        assert!(passing_summary().passed(), "{}", passing_summary());
         let failing: [fn(&mut Report); 11] = [
             |report| report.complete = false,
-            |report| report.tally.leaders_killed = 0,
-            |report| report.tally.acknowledged_writes = 0,
-            |report| report.tally.answered_reads = 0,
-            |report| report.tally.failovers.clear(),
-            |report| report.tally.refused = 5,
-            |report| report.tally.unresolved = 1,
-            |report| report.tally.changed_later = 1,
-            |report| report.tally.problem("node 2 exited unexpectedly".into()),
-            |report| _ = report.tally.found.insert("lost", 1),
-            |report| report.tally.checks.answers.unknown = 2,
+            |report| report.stats.leaders_killed = 0,
+            |report| report.stats.acknowledged_writes = 0,
+            |report| report.stats.answered_reads = 0,
+            |report| report.stats.failovers.clear(),
+            |report| report.stats.refused = 5,
+            |report| report.stats.unresolved = 1,
+            |report| report.stats.changed_later = 1,
+            |report| report.stats.add_problem("node 2 exited unexpectedly".into()),
+            |report| _ = report.stats.found.insert("lost", 1),
+            |report| report.stats.checks.answers.unknown = 2,
         ];
         for (number, break_it) in failing.into_iter().enumerate() {
-            let mut summary = sound();
+            let mut summary = passing_summary();
             break_it(&mut summary.0);
             assert!(!summary.passed(), "{number}");
             assert!(summary.to_string().contains("NOT PASSED"), "{number}");
@@ -212,14 +212,14 @@ mod tests {
 
     #[test]
     fn what_was_not_measured_is_not_said_to_be_0() {
-        let json = sound().json();
+        let json = passing_summary().json();
         assert_eq!(
             (&json["lost"], &json["failover_p50_ms"], &json["ops_per_s"]),
             (&0.into(), &400.into(), &7.into())
         );
-        let mut unseen = sound();
-        unseen.0.tally.failovers.clear();
-        unseen.0.tally.checks = Checks::default();
+        let mut unseen = passing_summary();
+        unseen.0.stats.failovers.clear();
+        unseen.0.stats.checks = Checks::default();
         let json = unseen.json();
         for name in ["failover_p50_ms", "failover_max_ms", "lost", "stale_reads"] {
             assert_eq!(json[name], Value::Null, "{name}");
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn it_begins_with_what_clients_did() {
-        let text = sound().to_string();
+        let text = passing_summary().to_string();
         assert!(text.starts_with("writes      3 acknowledged, 1 unknown, 4 refused\n"), "{text}");
         assert!(
             text.contains("kills       2, 1 of them leaders") && text.ends_with("all is well (seed 7)"),

@@ -11,15 +11,15 @@ use raftmap::storage::os::OsFs;
 use raftmap::storage::table::{TableName, cover};
 use tokio::time::{Instant, sleep};
 
-use super::{Faults, Step};
+use super::{FaultInjector, Step};
 use crate::cli::random::Random;
-use crate::cli::torture::catalogue::{Kind, Sort};
-use crate::cli::torture::plan::Act;
+use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
+use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 
 /// The interval of checks whether the damage is repaired.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most consecutive bytes that are flipped.
 const FLIPPED_MAX: u64 = 8;
 /// So many bytes at a table's end belong to its footer, which a start reads.
@@ -29,10 +29,10 @@ const FOOTER_BYTES: u64 = 32;
 #[derive(Debug)]
 pub(super) struct Damage {
     node: u64,
-    sort: Sort,
-    table: Flipped,
+    variant: FaultVariant,
+    table: DamagedTable,
     /// The size of the node's log file before the damage.
-    said_before: u64,
+    log_bytes_before: u64,
     since: Instant,
     is_found: bool,
     /// Once the table is gone: the commit index that the node must apply.
@@ -40,7 +40,7 @@ pub(super) struct Damage {
 }
 
 #[derive(Debug)]
-struct Flipped {
+struct DamagedTable {
     name: TableName,
     path: PathBuf,
     /// While it is open, no other file gets its inode.
@@ -48,10 +48,14 @@ struct Flipped {
     offset: u64,
 }
 
-impl Flipped {
+impl DamagedTable {
     /// Flips bytes in one of the directory's current tables. `None`: it has none, or the chosen one was just replaced.
-    fn in_a_table(dir: &Path, may_hit_footer: bool, random: &mut Random) -> io::Result<Option<Self>> {
-        let tables = tables(dir);
+    fn damage_random_table(
+        dir: &Path,
+        may_hit_footer: bool,
+        random: &mut Random,
+    ) -> io::Result<Option<Self>> {
+        let tables = current_tables(dir);
         // The oldest table has most of the bytes, and the others do not last.
         let chosen = random.below(2) * random.below(tables.len() as u64);
         let Some(name) = tables.get(chosen as usize).copied() else { return Ok(None) };
@@ -78,20 +82,21 @@ impl Flipped {
 }
 
 /// The tables of a directory's newest snapshot, oldest first.
-fn tables(dir: &Path) -> Vec<TableName> {
+fn current_tables(dir: &Path) -> Vec<TableName> {
     let files = fs::read_dir(dir).into_iter().flatten().flatten();
     let names: Vec<TableName> =
         files.filter_map(|file| TableName::parse(file.file_name().to_str()?)).collect();
     cover(&names, names.iter().map(|name| name.through).max().unwrap_or(0)).unwrap_or_default()
 }
 
-impl Faults<'_> {
-    /// The first node that the act may hit and that has tables.
-    fn victim_with_tables(&self, act: &Act, leader: Option<u64>) -> Option<u64> {
-        let candidates = if act.sort.is_for_leader() { act.victims(leader) } else { act.order.clone() };
+impl FaultInjector<'_> {
+    /// The first node that the fault may hit and that has tables.
+    fn victim_with_tables(&self, fault: &PlannedFault, leader: Option<u64>) -> Option<u64> {
+        let candidates =
+            if fault.variant.targets_leader() { fault.victims(leader) } else { fault.order.clone() };
         candidates
             .into_iter()
-            .find(|id| self.nodes.runs(*id) && !tables(&self.nodes.directory(*id)).is_empty())
+            .find(|id| self.nodes.is_running(*id) && !current_tables(&self.nodes.directory(*id)).is_empty())
     }
 
     /// Whether a table can be damaged now. A leader without tables is restarted if that disturbs no other fault, so that another
@@ -99,63 +104,74 @@ impl Faults<'_> {
     ///
     /// # Errors
     /// The leader could not be restarted.
-    pub(super) async fn may_damage(&mut self, act: &Act, leader: Option<u64>) -> Result<bool, Problem> {
-        let has_victim = self.victim_with_tables(act, leader).is_some();
-        let may_lose = self.may_lose(act.sort, leader).await;
-        if may_lose && !has_victim && act.sort.is_for_leader() && self.active.is_empty() {
+    pub(super) async fn may_damage(
+        &mut self,
+        fault: &PlannedFault,
+        leader: Option<u64>,
+    ) -> Result<bool, Problem> {
+        let has_victim = self.victim_with_tables(fault, leader).is_some();
+        let may_lose_member = self.may_lose_member(fault.variant, leader).await;
+        if may_lose_member && !has_victim && fault.variant.targets_leader() && self.active.is_empty() {
             let leader = Vec::from_iter(leader);
             self.kill(&leader).await?;
-            self.active.insert(Kind::Kill);
-            self.plan(Instant::now() + act.lasts / 2, Step::Start(leader));
+            self.active.insert(FaultKind::Kill);
+            self.schedule(Instant::now() + fault.duration / 2, Step::Start(leader));
         }
-        Ok(may_lose && has_victim)
+        Ok(may_lose_member && has_victim)
     }
 
     /// # Errors
     /// The table could not be changed, or its node not restarted.
-    pub(super) async fn begin_damage(&mut self, act: &Act, leader: Option<u64>) -> Result<(), Problem> {
-        let (sort, is_stopped) = (act.sort, act.sort == Sort::DamageStopped);
-        let Some(node) = self.victim_with_tables(act, leader) else {
-            self.active.remove(&Kind::Damage);
+    pub(super) async fn begin_damage(
+        &mut self,
+        fault: &PlannedFault,
+        leader: Option<u64>,
+    ) -> Result<(), Problem> {
+        let (variant, is_stopped) = (fault.variant, fault.variant == FaultVariant::DamageStopped);
+        let Some(node) = self.victim_with_tables(fault, leader) else {
+            self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
         if is_stopped {
             self.kill(&[node]).await?;
         }
-        // The seed has determined the act's time.
-        let mut random = Random::new(act.at.as_micros() as u64);
-        let said_before = self.nodes.log_bytes(node);
-        let flipped = Flipped::in_a_table(&self.nodes.directory(node), is_stopped, &mut random);
+        // The seed has determined the fault's time.
+        let mut random = Random::new(fault.at.as_micros() as u64);
+        let log_bytes_before = self.nodes.log_bytes(node);
+        let flipped = DamagedTable::damage_random_table(&self.nodes.directory(node), is_stopped, &mut random);
         self.start(&[node])?;
         let Some(table) = flipped.map_err(|error| format!("cannot damage node {node}: {error}"))? else {
-            self.active.remove(&Kind::Damage);
+            self.active.remove(&FaultKind::Damage);
             return Ok(());
         };
         self.shared.print_event(&format!("damaged {} of node {node} at byte {}", table.name, table.offset));
-        self.tally.tables.damaged += 1;
+        self.stats.tables.damaged += 1;
         let since = Instant::now();
-        self.damage = Some(Damage { node, sort, table, said_before, since, is_found: false, wanted: None });
-        self.plan(since + LOOK, Step::SeeRepaired);
+        self.damage =
+            Some(Damage { node, variant, table, log_bytes_before, since, is_found: false, wanted: None });
+        self.schedule(since + POLL_INTERVAL, Step::CheckRepaired);
         Ok(())
     }
 
     /// Counts the fault if the node has reported the table and has its map back, or else schedules another check.
-    pub(super) async fn see_repaired(&mut self) {
+    pub(super) async fn check_repaired(&mut self) {
         let Some(mut damage) = self.damage.take() else { return };
         let is_over = damage.table.is_gone() && self.has_caught_up(&mut damage).await;
-        let Damage { node, sort, said_before, since, .. } = damage;
-        if !damage.is_found && self.nodes.has_said_since(node, said_before, &damage.table.name.to_string()) {
+        let Damage { node, variant, log_bytes_before, since, .. } = damage;
+        if !damage.is_found
+            && self.nodes.has_logged_since(node, log_bytes_before, &damage.table.name.to_string())
+        {
             damage.is_found = true;
-            self.tally.tables.damage_found += 1;
+            self.stats.tables.damage_found += 1;
         }
         if !is_over {
             self.damage = Some(damage);
-            return self.plan(Instant::now() + LOOK, Step::SeeRepaired);
+            return self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckRepaired);
         }
-        self.active.remove(&Kind::Damage);
+        self.active.remove(&FaultKind::Damage);
         if damage.is_found {
-            self.tally.tables.damage_repaired += 1;
-            self.took_hold(sort);
+            self.stats.tables.damage_repaired += 1;
+            self.count_fault(variant);
         }
         // A merge or a leader's snapshot can replace a table without reading the damaged bytes.
         let how = if damage.is_found { "repaired" } else { "replaced the table without noticing" };
@@ -170,7 +186,8 @@ impl Faults<'_> {
         let applied = statuses.get(&damage.node).map(|status| status.applied.0);
         let disk = raftmap::storage::disk_of(&OsFs, &self.nodes.directory(damage.node));
         let is_member = |members: raftmap::Members| {
-            super::rebuild::all_vote(&members) && members.get(damage.node).is_some_and(|it| it.disk == disk)
+            super::rebuild::are_all_voters(&members)
+                && members.get(damage.node).is_some_and(|it| it.disk == disk)
         };
         damage.wanted.is_some() && applied >= damage.wanted && self.members().await.is_some_and(is_member)
     }
@@ -181,16 +198,17 @@ impl Faults<'_> {
     /// It is not repaired in time, or a node exited unexpectedly.
     pub(super) async fn await_repaired(&mut self) -> Result<(), Problem> {
         let until = Instant::now() + SETTLE_TIMEOUT;
-        while let Some(Damage { node, table: Flipped { name, offset, .. }, is_found, .. }) = &self.damage {
+        while let Some(Damage { node, table: DamagedTable { name, offset, .. }, is_found, .. }) = &self.damage
+        {
             if Instant::now() > until {
                 let what = if *is_found { "repaired" } else { "found" };
                 return Err(format!(
                     "node {node} has not {what} the damage at byte {offset} of {name}, {SETTLE_TIMEOUT:?} after healing"
                 ));
             }
-            sleep(LOOK).await;
-            self.look()?;
-            self.see_repaired().await;
+            sleep(POLL_INTERVAL).await;
+            self.check_exits()?;
+            self.check_repaired().await;
         }
         Ok(())
     }
@@ -203,12 +221,13 @@ mod tests {
     #[test]
     fn only_current_tables_are_damaged_and_a_new_one_of_that_name_is_not() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(Flipped::in_a_table(dir.path(), true, &mut Random::new(0)).unwrap().is_none());
+        assert!(DamagedTable::damage_random_table(dir.path(), true, &mut Random::new(0)).unwrap().is_none());
         let names = [(0, 9), (9, 12), (0, 4), (4, 9)].map(|(after, through)| TableName { after, through });
         let write = |name: &TableName| fs::write(dir.path().join(name.to_string()), [0; 100]).unwrap();
         for seed in 0..50 {
             names.iter().for_each(write);
-            let flipped = Flipped::in_a_table(dir.path(), true, &mut Random::new(seed)).unwrap().unwrap();
+            let flipped =
+                DamagedTable::damage_random_table(dir.path(), true, &mut Random::new(seed)).unwrap().unwrap();
             assert!(names[..2].contains(&flipped.name) && !flipped.is_gone(), "{flipped:?}");
             let bytes = fs::read(&flipped.path).unwrap();
             assert!(bytes.len() == 100 && bytes[flipped.offset as usize] != 0, "{flipped:?}");

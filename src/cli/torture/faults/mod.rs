@@ -10,40 +10,40 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::damage::Damage;
-use self::periodic_kills::Killed;
-use self::rebuild::Refill;
-use super::catalogue::{Kind, Sort};
-use super::clients::Shared;
+use self::periodic_kills::KilledNode;
+use self::rebuild::Rebuild;
+use super::catalogue::{FaultKind, FaultVariant};
+use super::clients::SharedState;
 use super::cluster::nodes::{Nodes, leader_of};
 use super::network::Network;
-use super::plan::Act;
-use super::settings::{BALLAST, DISK_QUOTA, DISK_QUOTA_LARGE, NO_SPACE_EXIT};
-use super::stats::{Fall, Problem, Tally};
+use super::plan::PlannedFault;
+use super::settings::{BALLAST_FILE, DISK_QUOTA, DISK_QUOTA_LARGE, NO_SPACE_EXIT};
+use super::stats::{LeaderKill, Problem, RunStats};
 use crate::cli::terminal::signals::Signal;
 
 /// The interval of checks for nodes that exited unexpectedly.
-const LOOK: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The retry interval of a fault that waits for an earlier one to end.
-const BUSY_AGAIN: Duration = Duration::from_millis(100);
+const POSTPONE_DELAY: Duration = Duration::from_millis(100);
 
 /// The interval of checks whether a node to be killed during recovery has locked its data directory.
-const OPENED_AGAIN: Duration = Duration::from_millis(1);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Attempts to find the leader, as nodes may be busy, paused or down.
-const ASKED_MAX: usize = 3;
+const LEADER_QUERIES_MAX: usize = 3;
 
 /// Attempts to see the nodes report their full disks, after all other faults are healed.
-const FULL_ASKED_MAX: usize = 20;
+const FULL_DISK_QUERIES_MAX: usize = 20;
 /// The interval between queries whether a node's disk is full.
-const FULL_AGAIN: Duration = Duration::from_millis(500);
+const FULL_DISK_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Executes the fault plan against the cluster.
-pub(crate) struct Faults<'a> {
+pub(crate) struct FaultInjector<'a> {
     pub(crate) nodes: &'a mut Nodes,
     pub(crate) network: &'a mut Network,
-    pub(crate) shared: &'a Shared,
-    pub(crate) tally: &'a mut Tally,
+    pub(crate) shared: &'a SharedState,
+    pub(crate) stats: &'a mut RunStats,
     /// The cycle's beginning.
     begun: Instant,
     /// Scheduled steps, ordered by time and then by insertion.
@@ -52,41 +52,41 @@ pub(crate) struct Faults<'a> {
     /// Nodes whose disk is full now.
     full: BTreeSet<u64>,
     /// Nodes that exited unexpectedly. They are not restarted, so that the cause can be investigated.
-    given_up: BTreeSet<u64>,
+    crashed: BTreeSet<u64>,
     /// Nodes that were started on a full disk. They may refuse to start, possibly after a short delay.
-    doubtful: BTreeSet<u64>,
+    started_on_full_disk: BTreeSet<u64>,
     /// The active disk fault, and the nodes that have not yet noticed their full disk.
-    filled: Option<(Sort, BTreeSet<u64>)>,
+    disk_fault: Option<(FaultVariant, BTreeSet<u64>)>,
     /// The active network fault, and the datagram counts from before it.
-    weather: Option<(Sort, Counts)>,
+    network_fault: Option<(FaultVariant, Counts)>,
     /// When the current pause (SIGSTOP) began.
-    asleep: Option<Instant>,
+    paused_since: Option<Instant>,
     /// The member that lost its data directory and is not a voter again yet.
-    refill: Option<Refill>,
+    rebuild: Option<Rebuild>,
     /// The table that is damaged and not replaced yet.
     damage: Option<Damage>,
     /// The active fault kinds. One fault per kind runs at a time, because healing one would also heal the other.
-    active: BTreeSet<Kind>,
+    active: BTreeSet<FaultKind>,
 }
 
 #[derive(Debug)]
 enum Step {
-    Begin(Act),
+    Begin(PlannedFault),
     Start(Vec<u64>),
     Continue(Vec<u64>),
     Reconnect,
-    MakeRoom(Vec<u64>),
-    AwaitRecovery(Recovering),
-    EndRecovery(Recovering),
-    SeeBack(Killed),
-    SeeFilled,
-    SeeRepaired,
-    Look,
+    FreeDisks(Vec<u64>),
+    AwaitRecovery(RecoveryKills),
+    EndRecovery(RecoveryKills),
+    RestartKilled(KilledNode),
+    CheckRebuilt,
+    CheckRepaired,
+    CheckExits,
 }
 
 /// A node that is killed repeatedly during its recovery.
 #[derive(Debug)]
-struct Recovering {
+struct RecoveryKills {
     node: u64,
     /// How long each remaining start runs after locking the data directory, in reverse order.
     uptimes: Vec<Duration>,
@@ -95,16 +95,16 @@ struct Recovering {
 }
 
 /// Sleeps until `at`. Returns `true` early if a stop is requested.
-async fn stopped(stop: &mut watch::Receiver<Option<&'static str>>, at: Instant) -> bool {
+async fn is_stopped(stop: &mut watch::Receiver<Option<&'static str>>, at: Instant) -> bool {
     timeout_at(at, stop.wait_for(Option::is_some)).await.is_ok()
 }
 
-impl<'a> Faults<'a> {
+impl<'a> FaultInjector<'a> {
     pub(crate) fn new(
         nodes: &'a mut Nodes,
         network: &'a mut Network,
-        shared: &'a Shared,
-        tally: &'a mut Tally,
+        shared: &'a SharedState,
+        stats: &'a mut RunStats,
     ) -> Self {
         let (steps, full) = (BTreeMap::new(), BTreeSet::new());
         let begun = Instant::now();
@@ -112,48 +112,48 @@ impl<'a> Faults<'a> {
             nodes,
             network,
             shared,
-            tally,
+            stats,
             begun,
             steps,
             planned: 0,
             full,
-            given_up: BTreeSet::new(),
-            doubtful: BTreeSet::new(),
-            filled: None,
-            weather: None,
-            asleep: None,
-            refill: None,
+            crashed: BTreeSet::new(),
+            started_on_full_disk: BTreeSet::new(),
+            disk_fault: None,
+            network_fault: None,
+            paused_since: None,
+            rebuild: None,
             damage: None,
             active: BTreeSet::new(),
         }
     }
 
-    /// Executes these acts and their follow-up steps until `length` has passed or a stop is requested. A step in progress is
+    /// Executes these faults and their follow-up steps until `length` has passed or a stop is requested. A step in progress is
     /// never cancelled, because a signal in flight could arrive after healing.
     ///
     /// # Errors
     /// A node exited unexpectedly, or could not be started or signalled. This ends the run.
     pub(crate) async fn run(
         &mut self,
-        acts: Vec<Act>,
+        planned_faults: Vec<PlannedFault>,
         length: Duration,
         stop: &mut watch::Receiver<Option<&'static str>>,
     ) -> Result<(), Problem> {
         self.begun = Instant::now();
-        for act in acts {
-            self.plan(self.begun + act.at, Step::Begin(act));
+        for fault in planned_faults {
+            self.schedule(self.begun + fault.at, Step::Begin(fault));
         }
-        self.plan(self.begun, Step::Look);
+        self.schedule(self.begun, Step::CheckExits);
         let end = self.begun + length;
         while let Some(((at, _), step)) = self.steps.pop_first().filter(|((at, _), _)| *at < end) {
-            if stopped(stop, at).await {
+            if sleep_unless_stopped(stop, at).await {
                 return Ok(());
             }
-            self.look()?;
+            self.check_exits()?;
             self.step(step).await?;
         }
-        stopped(stop, end).await;
-        self.look()
+        sleep_unless_stopped(stop, end).await;
+        self.check_exits()
     }
 
     /// Heals all faults: frees the disks, restores the links, and resumes or restarts every node.
@@ -162,228 +162,242 @@ impl<'a> Faults<'a> {
     /// As [`run`](Self::run).
     pub(crate) async fn heal(&mut self) -> Result<(), Problem> {
         self.steps.clear();
-        self.calm();
-        self.wake(&self.nodes.ids())?;
-        self.make_room(self.nodes.ids()).await?;
-        self.look()?;
+        self.restore_links();
+        self.resume(&self.nodes.ids())?;
+        self.free_disks(self.nodes.ids()).await?;
+        self.check_exits()?;
         // Restart these nodes instead of waiting to see whether they refuse to start: they have space now.
-        let doubtful: Vec<u64> = std::mem::take(&mut self.doubtful).into_iter().collect();
-        self.kill(&doubtful).await?;
+        let started_on_full_disk: Vec<u64> =
+            std::mem::take(&mut self.started_on_full_disk).into_iter().collect();
+        self.kill(&started_on_full_disk).await?;
         self.start(&self.nodes.ids())?;
-        self.await_filled().await?;
+        self.await_rebuilt().await?;
         self.await_repaired().await
     }
 
-    fn plan(&mut self, at: Instant, step: Step) {
+    fn schedule(&mut self, at: Instant, step: Step) {
         self.planned += 1;
         self.steps.insert((at, self.planned), step);
     }
 
     /// Fails if a node exited unexpectedly. Only a node that started on a full disk may exit.
-    fn look(&mut self) -> Result<(), Problem> {
-        while let Some(ended) = self.nodes.ended_by_itself() {
-            if !(self.doubtful.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT)) {
-                self.given_up.insert(ended.node);
-                return Err(ended.words);
+    fn check_exits(&mut self) -> Result<(), Problem> {
+        while let Some(ended) = self.nodes.take_unexpected_exit() {
+            if !(self.started_on_full_disk.contains(&ended.node) && ended.code == Some(NO_SPACE_EXIT)) {
+                self.crashed.insert(ended.node);
+                return Err(ended.message);
             }
-            self.tally.refused_starts += 1;
-            self.found_full(ended.node);
+            self.stats.refused_starts += 1;
+            self.record_full_disk_noticed(ended.node);
         }
         Ok(())
     }
 
     async fn step(&mut self, step: Step) -> Result<(), Problem> {
         match step {
-            Step::Begin(act) => self.begin(act).await,
+            Step::Begin(fault) => self.begin(fault).await,
             Step::Start(nodes) => {
-                self.active.remove(&Kind::Kill);
+                self.active.remove(&FaultKind::Kill);
                 self.start(&nodes)
             }
             Step::Continue(nodes) => {
-                self.active.remove(&Kind::Stop);
-                self.wake(&nodes)
+                self.active.remove(&FaultKind::Stop);
+                self.resume(&nodes)
             }
             Step::Reconnect => {
-                self.active.remove(&Kind::Partition);
-                self.calm();
+                self.active.remove(&FaultKind::Partition);
+                self.restore_links();
                 Ok(())
             }
-            Step::MakeRoom(nodes) => {
+            Step::FreeDisks(nodes) => {
                 // A partitioned or paused node does not notice a full disk, so the disk stays full until the node does.
-                if !self.all_found_full(1).await {
-                    self.plan(Instant::now() + FULL_AGAIN, Step::MakeRoom(nodes));
+                if !self.have_all_noticed_full_disk(1).await {
+                    self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, Step::FreeDisks(nodes));
                     return Ok(());
                 }
-                self.active.remove(&Kind::Disk);
-                self.make_room(nodes).await
+                self.active.remove(&FaultKind::Disk);
+                self.free_disks(nodes).await
             }
             Step::AwaitRecovery(recovering) => {
                 self.await_recovery(recovering);
                 Ok(())
             }
             Step::EndRecovery(recovering) => self.end_recovery(recovering).await,
-            Step::SeeBack(killed) => self.see_back(killed).await,
-            Step::SeeFilled => self.see_filled().await,
-            Step::SeeRepaired => {
-                self.see_repaired().await;
+            Step::RestartKilled(killed) => self.restart_and_await_catch_up(killed).await,
+            Step::CheckRebuilt => self.check_rebuilt().await,
+            Step::CheckRepaired => {
+                self.check_repaired().await;
                 Ok(())
             }
-            Step::Look => {
-                self.plan(Instant::now() + LOOK, Step::Look);
+            Step::CheckExits => {
+                self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckExits);
                 Ok(())
             }
         }
     }
 
-    async fn begin(&mut self, act: Act) -> Result<(), Problem> {
-        if self.active.iter().any(|kind| kind.excludes(act.sort.kind())) {
-            self.put_off(act);
+    async fn begin(&mut self, fault: PlannedFault) -> Result<(), Problem> {
+        if self.active.iter().any(|kind| kind.excludes(fault.variant.kind())) {
+            self.postpone(fault);
             return Ok(());
         }
         let leader = self.leader().await;
         // Before a node takes its counters along.
-        if self.nodes.are_small() && self.active.is_empty() {
-            self.tally.tables.look(self.nodes).await;
+        if self.nodes.have_memory_limits() && self.active.is_empty() {
+            self.stats.tables.sample_counters(self.nodes).await;
         }
-        self.look()?;
-        let may_begin = match act.sort.kind() {
-            Kind::Wipe | Kind::Replace => self.may_lose(act.sort, leader).await,
-            Kind::Damage => self.may_damage(&act, leader).await?,
-            Kind::Kill | Kind::Stop | Kind::Partition | Kind::Disk | Kind::Operator => {
-                !act.in_turn || leader.is_some()
-            }
+        self.check_exits()?;
+        let may_begin = match fault.variant.kind() {
+            FaultKind::Wipe | FaultKind::Replace => self.may_lose_member(fault.variant, leader).await,
+            FaultKind::Damage => self.may_damage(&fault, leader).await?,
+            FaultKind::Kill
+            | FaultKind::Stop
+            | FaultKind::Partition
+            | FaultKind::Disk
+            | FaultKind::Operator => !fault.is_periodic_kill || leader.is_some(),
         };
         if !may_begin {
-            self.put_off(act);
+            self.postpone(fault);
             return Ok(());
         }
-        if !act.in_turn {
+        if !fault.is_periodic_kill {
             let leads = leader.map_or("no leader".into(), |leader| format!("{leader} leads"));
-            self.shared.print_event(&format!("{act} ({leads})"));
+            self.shared.print_event(&format!("{fault} ({leads})"));
             // A failover that overlaps another fault is not measured.
             let now = self.shared.now();
-            self.tally.falls.iter_mut().for_each(|fall| fall.until = fall.until.min(now));
+            self.stats.leader_kills.iter_mut().for_each(|kill| kill.until = kill.until.min(now));
         }
-        self.tally.begun += 1;
+        self.stats.begun += 1;
         let alone = self.active.is_empty();
-        self.active.insert(act.sort.kind());
+        self.active.insert(fault.variant.kind());
         // End as planned, unless finding the leader left less than half of the duration.
-        let end = (self.begun + act.at + act.lasts).max(Instant::now() + act.lasts / 2);
-        match act.sort.kind() {
-            Kind::Kill if act.sort == Sort::KillInRecovery => self.begin_recoveries(act).await,
-            Kind::Kill => self.begin_kill(act, leader, alone, end).await,
-            Kind::Stop => self.begin_stop(&act, leader, end),
-            Kind::Partition => {
-                self.begin_weather(&act, leader, end);
+        let end = (self.begun + fault.at + fault.duration).max(Instant::now() + fault.duration / 2);
+        match fault.variant.kind() {
+            FaultKind::Kill if fault.variant == FaultVariant::KillInRecovery => {
+                self.begin_kills_in_recovery(fault).await
+            }
+            FaultKind::Kill => self.begin_kill(fault, leader, alone, end).await,
+            FaultKind::Stop => self.begin_stop(&fault, leader, end),
+            FaultKind::Partition => {
+                self.begin_network_fault(&fault, leader, end);
                 Ok(())
             }
-            Kind::Disk => self.begin_full(&act, leader, end),
-            Kind::Wipe | Kind::Replace => self.begin_loss(act, leader).await,
-            Kind::Damage => self.begin_damage(&act, leader).await,
-            Kind::Operator => Err(format!("`{}` was planned among other faults", act.sort)),
+            FaultKind::Disk => self.begin_disk_full(&fault, leader, end),
+            FaultKind::Wipe | FaultKind::Replace => self.begin_data_loss(fault, leader).await,
+            FaultKind::Damage => self.begin_damage(&fault, leader).await,
+            FaultKind::Operator => Err(format!("`{}` was planned among other faults", fault.variant)),
         }
     }
 
-    /// Retries the act a little later. Subsequent `in_turn` acts are delayed equally, or they would all run back to back.
-    fn put_off(&mut self, act: Act) {
-        if act.in_turn {
+    /// Retries the fault a little later. Subsequent periodic kills are delayed equally, or they would all run back to back.
+    fn postpone(&mut self, fault: PlannedFault) {
+        if fault.is_periodic_kill {
             let later = |((at, number), step)| match step {
-                Step::Begin(_) => ((at + BUSY_AGAIN, number), step),
+                Step::Begin(_) => ((at + POSTPONE_DELAY, number), step),
                 _ => ((at, number), step),
             };
             self.steps = std::mem::take(&mut self.steps).into_iter().map(later).collect();
         }
-        self.plan(Instant::now() + BUSY_AGAIN, Step::Begin(act));
+        self.schedule(Instant::now() + POSTPONE_DELAY, Step::Begin(fault));
     }
 
-    async fn begin_recoveries(&mut self, act: Act) -> Result<(), Problem> {
-        let node = act.order.first().copied().unwrap_or_default();
+    async fn begin_kills_in_recovery(&mut self, fault: PlannedFault) -> Result<(), Problem> {
+        let node = fault.order.first().copied().unwrap_or_default();
         self.kill(&[node]).await?;
-        self.start_again(Recovering { node, uptimes: act.uptimes, cut_short: false })
+        self.restart_for_recovery_kill(RecoveryKills { node, uptimes: fault.uptimes, cut_short: false })
     }
 
     async fn begin_kill(
         &mut self,
-        act: Act,
+        fault: PlannedFault,
         leader: Option<u64>,
         alone: bool,
         end: Instant,
     ) -> Result<(), Problem> {
-        let (victims, before) = (act.victims(leader), self.shared.now());
+        let (victims, before) = (fault.victims(leader), self.shared.now());
         if self.kill(&victims).await? == victims.len() {
-            self.count(act.sort, leader);
+            self.count_if_on_target(fault.variant, leader);
         }
         let after = self.shared.now();
         let led = leader.is_some_and(|leader| victims.contains(&leader));
-        self.tally.leaders_killed += u64::from(led);
+        self.stats.leaders_killed += u64::from(led);
         if alone && led && victims.len() == 1 {
-            self.tally.falls.push(Fall { before, after, until: u64::MAX });
+            self.stats.leader_kills.push(LeaderKill { before, after, until: u64::MAX });
         }
-        match (act.in_turn, victims.first()) {
-            (true, Some(node)) => self.see_off(*node, led, act.lasts),
-            _ => self.plan(end, Step::Start(victims)),
+        match (fault.is_periodic_kill, victims.first()) {
+            (true, Some(node)) => self.schedule_restart(*node, led, fault.duration),
+            _ => self.schedule(end, Step::Start(victims)),
         }
         Ok(())
     }
 
-    fn begin_stop(&mut self, act: &Act, leader: Option<u64>, end: Instant) -> Result<(), Problem> {
-        let victims = act.victims(leader);
+    fn begin_stop(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) -> Result<(), Problem> {
+        let victims = fault.victims(leader);
         let mut stopped = 0;
         for id in &victims {
             stopped += usize::from(self.signal(*id, Signal::STOP)?);
         }
         if stopped == victims.len() {
-            self.count(act.sort, leader);
-            self.asleep = Some(Instant::now());
+            self.count_if_on_target(fault.variant, leader);
+            self.paused_since = Some(Instant::now());
         }
-        self.plan(end, Step::Continue(victims));
+        self.schedule(end, Step::Continue(victims));
         Ok(())
     }
 
-    fn begin_weather(&mut self, act: &Act, leader: Option<u64>, end: Instant) {
+    fn begin_network_fault(&mut self, fault: &PlannedFault, leader: Option<u64>, end: Instant) {
         // The fault counts once it has affected a datagram.
-        self.weather = act.sort.hits(leader).then(|| (act.sort, self.network.counts()));
-        match act.weather == Weather::default() {
-            true => self.network.cut(act.cuts(leader)),
-            false => self.network.set(act.weather),
+        self.network_fault = fault.variant.has_target(leader).then(|| (fault.variant, self.network.counts()));
+        match fault.conditions == Weather::default() {
+            true => self.network.cut(fault.cuts(leader)),
+            false => self.network.set_conditions(fault.conditions),
         }
-        self.plan(end, Step::Reconnect);
+        self.schedule(end, Step::Reconnect);
     }
 
-    fn begin_full(&mut self, act: &Act, leader: Option<u64>, end: Instant) -> Result<(), Problem> {
-        let victims = act.victims(leader);
+    fn begin_disk_full(
+        &mut self,
+        fault: &PlannedFault,
+        leader: Option<u64>,
+        end: Instant,
+    ) -> Result<(), Problem> {
+        let victims = fault.victims(leader);
         for id in &victims {
-            self.fill(*id)?;
+            self.fill_disk(*id)?;
         }
-        self.filled = act.sort.hits(leader).then(|| (act.sort, victims.iter().copied().collect()));
-        self.shared.ask_for_large(true);
-        self.plan(end, Step::MakeRoom(victims));
+        self.disk_fault =
+            fault.variant.has_target(leader).then(|| (fault.variant, victims.iter().copied().collect()));
+        self.shared.set_large_values(true);
+        self.schedule(end, Step::FreeDisks(victims));
         Ok(())
     }
 
     /// Restores all links, and counts the network fault if it affected a datagram.
-    fn calm(&mut self) {
-        self.network.set(Weather::default());
-        if let Some((sort, _)) = self.weather.take().filter(|(sort, before)| self.network.met(*sort, before))
+    fn restore_links(&mut self) {
+        self.network.set_conditions(Weather::default());
+        if let Some((variant, _)) = self
+            .network_fault
+            .take()
+            .filter(|(variant, before)| self.network.has_affected_datagrams(*variant, before))
         {
-            self.took_hold(sort);
+            self.count_fault(variant);
         }
     }
 
     /// Sends SIGCONT to these nodes, and records the length of the pause.
-    fn wake(&mut self, nodes: &[u64]) -> Result<(), Problem> {
+    fn resume(&mut self, nodes: &[u64]) -> Result<(), Problem> {
         for id in nodes {
             self.signal(*id, Signal::CONT)?;
         }
-        if let Some(since) = self.asleep.take() {
-            self.tally.pauses.push(since.elapsed());
+        if let Some(since) = self.paused_since.take() {
+            self.stats.pauses.push(since.elapsed());
         }
         Ok(())
     }
 
     /// The leader, according to the nodes that respond.
     async fn leader(&self) -> Option<u64> {
-        for _ in 0..ASKED_MAX {
+        for _ in 0..LEADER_QUERIES_MAX {
             if let Some(leader) = leader_of(&self.nodes.statuses().await) {
                 return Some(leader);
             }
@@ -392,96 +406,96 @@ impl<'a> Faults<'a> {
     }
 
     /// Whether all nodes with a full disk have noticed it, by reporting it or by refusing to start.
-    async fn all_found_full(&mut self, asked_max: usize) -> bool {
-        for asked in 0..asked_max {
-            if self.filled.is_none() {
+    async fn have_all_noticed_full_disk(&mut self, queries_max: usize) -> bool {
+        for attempt in 0..queries_max {
+            if self.disk_fault.is_none() {
                 break;
             }
-            if asked > 0 {
-                sleep(FULL_AGAIN).await;
+            if attempt > 0 {
+                sleep(FULL_DISK_POLL_INTERVAL).await;
             }
             for (id, _) in self.nodes.statuses().await.iter().filter(|(_, status)| status.no_space) {
-                self.found_full(*id);
+                self.record_full_disk_noticed(*id);
             }
         }
-        self.filled.is_none()
+        self.disk_fault.is_none()
     }
 
     /// Records that a node noticed its full disk. The fault counts once all targeted nodes have.
-    fn found_full(&mut self, node: u64) {
-        let Some((sort, unnoticed)) = &mut self.filled else { return };
+    fn record_full_disk_noticed(&mut self, node: u64) {
+        let Some((variant, unnoticed)) = &mut self.disk_fault else { return };
         unnoticed.remove(&node);
         if unnoticed.is_empty() {
-            let sort = *sort;
-            self.filled = None;
-            self.took_hold(sort);
+            let variant = *variant;
+            self.disk_fault = None;
+            self.count_fault(variant);
         }
     }
 
     /// Counts the fault if it hit its intended target.
-    fn count(&mut self, sort: Sort, leader: Option<u64>) {
-        if sort.hits(leader) {
-            self.took_hold(sort);
+    fn count_if_on_target(&mut self, variant: FaultVariant, leader: Option<u64>) {
+        if variant.has_target(leader) {
+            self.count_fault(variant);
         }
     }
 
-    fn took_hold(&mut self, sort: Sort) {
-        *self.tally.fired.entry(sort).or_default() += 1;
+    fn count_fault(&mut self, variant: FaultVariant) {
+        *self.stats.fired.entry(variant).or_default() += 1;
     }
 
     async fn kill(&mut self, victims: &[u64]) -> Result<usize, Problem> {
         let mut killed = 0;
-        for id in victims.iter().filter(|id| self.nodes.runs(**id)).copied().collect::<Vec<_>>() {
+        for id in victims.iter().filter(|id| self.nodes.is_running(**id)).copied().collect::<Vec<_>>() {
             self.nodes.kill(id).await.map_err(|error| format!("cannot kill node {id}: {error}"))?;
             killed += 1;
-            self.tally.processes_killed += 1;
+            self.stats.processes_killed += 1;
         }
         Ok(killed)
     }
 
     /// Restarts a node that is being killed during recovery. After the last start it stays up.
-    fn start_again(&mut self, recovering: Recovering) -> Result<(), Problem> {
+    fn restart_for_recovery_kill(&mut self, recovering: RecoveryKills) -> Result<(), Problem> {
         self.start(&[recovering.node])?;
         match recovering.uptimes.is_empty() {
-            true => drop(self.active.remove(&Kind::Kill)),
-            false => self.plan(Instant::now(), Step::AwaitRecovery(recovering)),
+            true => drop(self.active.remove(&FaultKind::Kill)),
+            false => self.schedule(Instant::now(), Step::AwaitRecovery(recovering)),
         }
         Ok(())
     }
 
     /// Schedules the kill, timed from when the node locks its data directory, which can be late on a busy machine. A node that
     /// refused a full disk has exited and is not waited for.
-    fn await_recovery(&mut self, mut recovering: Recovering) {
+    fn await_recovery(&mut self, mut recovering: RecoveryKills) {
         let now = Instant::now();
-        if !self.nodes.has_opened(recovering.node) && self.nodes.runs(recovering.node) {
-            return self.plan(now + OPENED_AGAIN, Step::AwaitRecovery(recovering));
+        if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
+            return self.schedule(now + LOCK_POLL_INTERVAL, Step::AwaitRecovery(recovering));
         }
         let after = recovering.uptimes.pop().unwrap_or_default();
-        self.plan(now + after, Step::EndRecovery(recovering));
+        self.schedule(now + after, Step::EndRecovery(recovering));
     }
 
     /// Kills the node. The fault counts once a kill lands after the directory was locked and before the node listened.
-    async fn end_recovery(&mut self, mut recovering: Recovering) -> Result<(), Problem> {
+    async fn end_recovery(&mut self, mut recovering: RecoveryKills) -> Result<(), Problem> {
         let node = recovering.node;
-        if self.nodes.runs(node) {
+        if self.nodes.is_running(node) {
             self.kill(&[node]).await?;
             if !self.nodes.has_recovered(node) && !recovering.cut_short {
                 recovering.cut_short = true;
-                self.took_hold(Sort::KillInRecovery);
+                self.count_fault(FaultVariant::KillInRecovery);
             }
         }
-        self.start_again(recovering)
+        self.restart_for_recovery_kill(recovering)
     }
 
     fn start(&mut self, nodes: &[u64]) -> Result<(), Problem> {
-        let down = |id: &u64| !self.nodes.runs(*id) && !self.given_up.contains(id);
+        let down = |id: &u64| !self.nodes.is_running(*id) && !self.crashed.contains(id);
         for id in nodes.iter().copied().filter(down).collect::<Vec<_>>() {
             match self.full.contains(&id) {
-                true => self.doubtful.insert(id),
-                false => self.doubtful.remove(&id),
+                true => self.started_on_full_disk.insert(id),
+                false => self.started_on_full_disk.remove(&id),
             };
             self.nodes.start(id).map_err(|error| format!("cannot start node {id}: {error}"))?;
-            self.tally.restarts += 1;
+            self.stats.restarts += 1;
         }
         Ok(())
     }
@@ -493,28 +507,28 @@ impl<'a> Faults<'a> {
     }
 
     /// Puts a file into a node's directory that takes up all of its quota.
-    fn fill(&mut self, id: u64) -> Result<(), Problem> {
-        let path = self.nodes.directory(id).join(BALLAST);
-        let quota = if self.nodes.are_small() { DISK_QUOTA_LARGE } else { DISK_QUOTA };
-        let filled = File::create(&path).and_then(|file| file.set_len(quota));
-        filled.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
+    fn fill_disk(&mut self, id: u64) -> Result<(), Problem> {
+        let path = self.nodes.directory(id).join(BALLAST_FILE);
+        let quota = if self.nodes.have_memory_limits() { DISK_QUOTA_LARGE } else { DISK_QUOTA };
+        let disk_fault = File::create(&path).and_then(|file| file.set_len(quota));
+        disk_fault.map_err(|error| format!("cannot create {}: {error}", path.display()))?;
         self.full.insert(id);
         Ok(())
     }
 
     /// Removes the ballast files, after a bounded wait for all nodes to notice their full disks.
-    async fn make_room(&mut self, nodes: Vec<u64>) -> Result<(), Problem> {
+    async fn free_disks(&mut self, nodes: Vec<u64>) -> Result<(), Problem> {
         let full: Vec<u64> = nodes.into_iter().filter(|id| self.full.contains(id)).collect();
         if full.is_empty() {
             return Ok(());
         }
         // With all other faults healed the nodes will notice, unless no client writes.
-        if !self.all_found_full(FULL_ASKED_MAX).await {
-            self.filled = None;
+        if !self.have_all_noticed_full_disk(FULL_DISK_QUERIES_MAX).await {
+            self.disk_fault = None;
         }
-        self.shared.ask_for_large(false);
+        self.shared.set_large_values(false);
         for id in full {
-            let path = self.nodes.directory(id).join(BALLAST);
+            let path = self.nodes.directory(id).join(BALLAST_FILE);
             match fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     return Err(format!("cannot remove {}: {error}", path.display()));

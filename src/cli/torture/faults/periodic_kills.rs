@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{Faults, LOOK, Step};
-use crate::cli::torture::catalogue::Kind;
+use super::{FaultInjector, POLL_INTERVAL, Step};
+use crate::cli::torture::catalogue::FaultKind;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
 use raftmap::status::leader;
 
 #[derive(Debug)]
-pub(super) struct Killed {
+pub(super) struct KilledNode {
     node: u64,
     at: Instant,
     /// How long it stays down.
@@ -23,21 +23,21 @@ pub(super) struct Killed {
     wanted: Option<u64>,
 }
 
-impl Faults<'_> {
+impl FaultInjector<'_> {
     /// Reports a kill, and schedules the restart for after `down`.
-    pub(super) fn see_off(&mut self, node: u64, led: bool, down: Duration) {
+    pub(super) fn schedule_restart(&mut self, node: u64, led: bool, down: Duration) {
         self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
-        let killed = Killed { node, at, down, leaderless: led, started: None, wanted: None };
-        self.plan(at + LOOK, Step::SeeBack(killed));
+        let killed = KilledNode { node, at, down, leaderless: led, started: None, wanted: None };
+        self.schedule(at + POLL_INTERVAL, Step::RestartKilled(killed));
     }
 
     /// Restarts the node when due, and allows the next kill once the node has caught up.
     ///
     /// # Errors
     /// The node could not be started, or does not catch up.
-    pub(super) async fn see_back(&mut self, mut killed: Killed) -> Result<(), Problem> {
-        let Killed { node, at, down, .. } = killed;
+    pub(super) async fn restart_and_await_catch_up(&mut self, mut killed: KilledNode) -> Result<(), Problem> {
+        let KilledNode { node, at, down, .. } = killed;
         if killed.started.is_none() && at.elapsed() >= down {
             self.start(&[node])?;
             killed.started = Some(Instant::now());
@@ -55,17 +55,17 @@ impl Faults<'_> {
             let applied = statuses.get(&node).map(|status| status.applied.0);
             if killed.wanted.is_some() && applied >= killed.wanted {
                 let (down, back) = ((started - at).as_millis(), started.elapsed().as_millis());
-                let words =
+                let message =
                     format!("restarted node {node} after {down} ms; it has caught up {back} ms later");
-                self.shared.print_event(&words);
-                self.active.remove(&Kind::Kill);
+                self.shared.print_event(&message);
+                self.active.remove(&FaultKind::Kill);
                 return Ok(());
             }
             if started.elapsed() > SETTLE_TIMEOUT {
                 return Err(format!("node {node} did not catch up within {SETTLE_TIMEOUT:?} of its restart"));
             }
         }
-        self.plan(Instant::now() + LOOK, Step::SeeBack(killed));
+        self.schedule(Instant::now() + POLL_INTERVAL, Step::RestartKilled(killed));
         Ok(())
     }
 }

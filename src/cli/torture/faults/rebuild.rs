@@ -8,58 +8,62 @@ use std::time::Duration;
 use raftmap::{Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep};
 
-use super::{Faults, Step};
-use crate::cli::torture::catalogue::{Kind, Sort};
-use crate::cli::torture::plan::Act;
+use super::{FaultInjector, Step};
+use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
+use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::stats::Problem;
 
 /// The interval of checks whether the member is a voter again.
-const LOOK: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The deadline of a `members` request.
-const ASKED: Duration = Duration::from_secs(2);
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a rebuild. It includes the ten seconds that the cluster waits for the lost data directory to return.
-const FILLED_MAX: Duration = Duration::from_secs(60);
+const REBUILD_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A member that restarted with an empty data directory.
 #[derive(Clone, Debug)]
-pub(super) struct Refill {
+pub(super) struct Rebuild {
     node: u64,
-    sort: Sort,
+    variant: FaultVariant,
     since: Instant,
     /// The membership before the loss.
     before: Members,
 }
 
-impl Refill {
+impl Rebuild {
     /// Whether a new incarnation of this node is a voter, and no membership change is in progress.
     fn is_done(&self, now: &Members) -> bool {
         let disk = |members: &Members| members.get(self.node).and_then(|member| member.disk);
-        let all_vote = now.members.iter().all(|member| member.role == MemberRole::Voter);
-        all_vote
+        let are_all_voters = now.members.iter().all(|member| member.role == MemberRole::Voter);
+        are_all_voters
             && now.voters() == self.before.voters()
             && disk(now).is_some()
             && disk(now) != disk(&self.before)
     }
 }
 
-pub(super) fn all_vote(members: &Members) -> bool {
+pub(super) fn are_all_voters(members: &Members) -> bool {
     members.members.iter().all(|member| member.role == MemberRole::Voter && member.disk.is_some())
 }
 
-impl Faults<'_> {
+impl FaultInjector<'_> {
     /// Whether the cluster can lose a member: all members are voters, and none is joining or leaving.
-    pub(super) async fn may_lose(&self, sort: Sort, leader: Option<u64>) -> bool {
-        sort.hits(leader) && self.members().await.is_some_and(|members| all_vote(&members))
+    pub(super) async fn may_lose_member(&self, variant: FaultVariant, leader: Option<u64>) -> bool {
+        variant.has_target(leader) && self.members().await.is_some_and(|members| are_all_voters(&members))
     }
 
     /// Deletes a member's data directory, moves it to a new address for `replace`, and restarts it empty.
     ///
     /// # Errors
     /// The node could not be killed, emptied or started.
-    pub(super) async fn begin_loss(&mut self, act: Act, leader: Option<u64>) -> Result<(), Problem> {
-        let (sort, victim) = (act.sort, act.victims(leader).first().copied());
+    pub(super) async fn begin_data_loss(
+        &mut self,
+        fault: PlannedFault,
+        leader: Option<u64>,
+    ) -> Result<(), Problem> {
+        let (variant, victim) = (fault.variant, fault.victims(leader).first().copied());
         let (Some(node), Some(before)) = (victim, self.members().await) else {
-            self.active.remove(&sort.kind());
+            self.active.remove(&variant.kind());
             return Ok(());
         };
         self.kill(&[node]).await?;
@@ -70,15 +74,17 @@ impl Faults<'_> {
             }
             Ok(()) | Err(_) => {}
         }
-        self.nodes.renew_machine(node);
-        if sort.kind() == Kind::Replace {
-            self.nodes.move_away(node).map_err(|error| format!("cannot replace node {node}: {error}"))?;
+        self.nodes.redraw_memory(node);
+        if variant.kind() == FaultKind::Replace {
+            self.nodes
+                .move_to_new_address(node)
+                .map_err(|error| format!("cannot replace node {node}: {error}"))?;
         }
-        let told = self.network.begin_anew(self.nodes, node).await;
+        let told = self.network.readdress_restarted_node(self.nodes, node).await;
         told.map_err(|error| format!("cannot tell node {node} where the others are: {error}"))?;
         self.start(&[node])?;
-        self.refill = Some(Refill { node, sort, since: Instant::now(), before });
-        self.plan(Instant::now() + LOOK, Step::SeeFilled);
+        self.rebuild = Some(Rebuild { node, variant, since: Instant::now(), before });
+        self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckRebuilt);
         Ok(())
     }
 
@@ -86,17 +92,17 @@ impl Faults<'_> {
     ///
     /// # Errors
     /// Never fails: `await_filled` enforces the timeout.
-    pub(super) async fn see_filled(&mut self) -> Result<(), Problem> {
-        let Some(refill) = self.refill.clone() else { return Ok(()) };
-        let Refill { node, sort, since, .. } = refill;
-        if self.members().await.is_some_and(|members| refill.is_done(&members)) {
+    pub(super) async fn check_rebuilt(&mut self) -> Result<(), Problem> {
+        let Some(rebuild) = self.rebuild.clone() else { return Ok(()) };
+        let Rebuild { node, variant, since, .. } = rebuild;
+        if self.members().await.is_some_and(|members| rebuild.is_done(&members)) {
             self.shared
                 .print_event(&format!("node {node} votes again after {} ms", since.elapsed().as_millis()));
-            self.refill = None;
-            self.active.remove(&sort.kind());
-            self.took_hold(sort);
+            self.rebuild = None;
+            self.active.remove(&variant.kind());
+            self.count_fault(variant);
         } else {
-            self.plan(Instant::now() + LOOK, Step::SeeFilled);
+            self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckRebuilt);
         }
         Ok(())
     }
@@ -105,17 +111,17 @@ impl Faults<'_> {
     ///
     /// # Errors
     /// The member is not a voter in time, or a node exited unexpectedly.
-    pub(super) async fn await_filled(&mut self) -> Result<(), Problem> {
-        let until = Instant::now() + FILLED_MAX;
-        while let Some(Refill { node, .. }) = self.refill {
+    pub(super) async fn await_rebuilt(&mut self) -> Result<(), Problem> {
+        let until = Instant::now() + REBUILD_TIMEOUT;
+        while let Some(Rebuild { node, .. }) = self.rebuild {
             if Instant::now() > until {
                 return Err(format!(
-                    "node {node} lost its data directory, and is still not a voter {FILLED_MAX:?} after healing"
+                    "node {node} lost its data directory, and is still not a voter {REBUILD_TIMEOUT:?} after healing"
                 ));
             }
-            sleep(LOOK).await;
-            self.look()?;
-            self.see_filled().await?;
+            sleep(POLL_INTERVAL).await;
+            self.check_exits()?;
+            self.check_rebuilt().await?;
         }
         Ok(())
     }
@@ -123,6 +129,6 @@ impl Faults<'_> {
     /// The membership according to the leader.
     pub(super) async fn members(&self) -> Option<Members> {
         let clerk = Clerk::connect(&self.nodes.addresses(), &ConnectOptions::default()).ok()?;
-        clerk.with_deadline(ASKED).members().await.ok()
+        clerk.with_deadline(MEMBERS_TIMEOUT).members().await.ok()
     }
 }

@@ -1,7 +1,7 @@
-//! Slips: operator mistakes, each played as a short script on real processes while the clients keep working.
+//! Operator mistakes, each played as a short script on real processes while the clients keep working.
 //!
-//! A slip starts and ends with a healthy cluster and overlaps no other fault: during a partition, or with `--peers` on a majority
-//! of empty data directories, raftmap does not promise that no write is lost. Each script waits for evidence that its slip took
+//! A mistake starts and ends with a healthy cluster and overlaps no other fault: during a partition, or with `--peers` on a majority
+//! of empty data directories, raftmap does not promise that no write is lost. Each script waits for evidence that its mistake took
 //! effect, so it either counts or fails the run. The clients' history is checked with the rest of the cycle.
 
 use std::path::PathBuf;
@@ -10,39 +10,39 @@ use std::time::Duration;
 use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
 
-pub(super) use self::runner::Stage;
+pub(super) use self::runner::MistakeRunner;
 use self::runner::{cannot, remove, start};
-use super::catalogue::Slip;
-use super::cluster::nodes::{Line, Nodes};
+use super::catalogue::OperatorMistake;
+use super::cluster::nodes::{Nodes, PeerFlags};
 use super::stats::Problem;
 
 mod runner;
 
-/// How long a slip stays in place after taking effect. A rejected node dials several times in this period.
+/// How long a mistake stays in place after taking effect. A rejected node dials several times in this period.
 const HOLD: Duration = Duration::from_secs(2);
 /// Longer than a node's 5 s wait before a majority bootstraps, or before it stops because its peers are of another cluster.
 const HOLD_LONG: Duration = Duration::from_secs(6);
 /// Written to the run's own cluster, before it is copied and after it has moved.
-const OWN_KEY: &str = "slips/own";
+const OWN_KEY: &str = "operator/own";
 /// Written to copies and other clusters only.
-const ALIEN_KEY: &str = "slips/alien";
+const FOREIGN_KEY: &str = "operator/foreign";
 
-impl Stage<'_> {
-    /// Plays one slip. `order` lists all nodes, the affected ones first.
-    async fn script(&mut self, slip: Slip, order: &[u64]) -> Result<(), Problem> {
+impl MistakeRunner<'_> {
+    /// Plays one mistake. `order` lists all nodes, the affected ones first.
+    async fn script(&mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
         let (minority, majority) = (order.len() / 2, order.len() / 2 + 1);
         let first = |count: usize| order.get(..count).unwrap_or(order);
-        match slip {
-            Slip::Unmounted => self.unmounted(first(majority), order).await,
-            Slip::InitAgain => self.init_again().await,
-            Slip::CopyOne => self.copy_one(first(1)).await,
-            Slip::CopyAll => self.copy_all(order).await,
-            Slip::Stray => self.stray(first(1)).await,
-            Slip::Foreign => self.foreign(first(minority)).await,
-            Slip::EditedLines => self.edited_lines(order).await,
-            Slip::MoveAll => self.move_all(order).await,
-            Slip::TrialRestore => self.trial_restore(order).await,
-            Slip::DisksInTurn => self.disks_in_turn(first(majority)).await,
+        match mistake {
+            OperatorMistake::Unmounted => self.unmounted(first(majority), order).await,
+            OperatorMistake::InitAgain => self.init_again().await,
+            OperatorMistake::CopyOne => self.copy_one(first(1)).await,
+            OperatorMistake::CopyAll => self.copy_all(order).await,
+            OperatorMistake::StrayNode => self.stray(first(1)).await,
+            OperatorMistake::ForeignVolume => self.foreign(first(minority)).await,
+            OperatorMistake::EditedCommandLines => self.edited_lines(order).await,
+            OperatorMistake::MoveAll => self.move_all(order).await,
+            OperatorMistake::TrialRestore => self.trial_restore(order).await,
+            OperatorMistake::DisksInTurn => self.disks_in_turn(first(majority)).await,
         }
     }
 
@@ -50,11 +50,11 @@ impl Stage<'_> {
     async fn unmounted(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
         self.kill(all).await?;
         self.unmount(majority).await?;
-        self.nodes.set_line(majority, Line::Join);
+        self.nodes.set_peer_flags(majority, PeerFlags::Join);
         for (nodes, hold) in [(majority, HOLD_LONG), (all, HOLD)] {
             self.start(nodes)?;
-            self.until("the nodes listen", async |stage| {
-                nodes.iter().all(|id| stage.nodes.has_recovered(*id))
+            self.wait_until("the nodes listen", async |runner| {
+                nodes.iter().all(|id| runner.nodes.has_recovered(*id))
             })
             .await?;
             self.hold(hold).await?;
@@ -64,10 +64,10 @@ impl Stage<'_> {
 
     /// Two `init` calls run concurrently against a live cluster.
     async fn init_again(&mut self) -> Result<(), Problem> {
-        let (one, other) = tokio::join!(self.nodes.init(self.patience), self.nodes.init(self.patience));
+        let (one, other) = tokio::join!(self.nodes.init(self.timeout), self.nodes.init(self.timeout));
         for found in [one, other] {
             let found = found.map_err(cannot("run init"))?;
-            if found.created || Some(found.cluster_id) != self.tally.cluster_id {
+            if found.created || Some(found.cluster_id) != self.stats.cluster_id {
                 return Err(format!("init did not find the cluster that exists: {found:?}"));
             }
         }
@@ -81,12 +81,12 @@ impl Stage<'_> {
             let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
             others
                 .filter_map(|(peer, address)| Some((peer, address.socket()?)))
-                .for_each(|(peer, at)| copies.place(*id, peer, at));
+                .for_each(|(peer, at)| copies.set_peer_address(*id, peer, at));
         }
-        self.start_beside(&mut copies, original).await?;
+        self.start_extra_nodes(&mut copies, original).await?;
         self.hold_undisturbed(HOLD).await?;
-        self.until("the copy is refused", async |_| {
-            original.iter().all(|id| copies.has_said(*id, "runs twice"))
+        self.wait_until("the copy is refused", async |_| {
+            original.iter().all(|id| copies.has_logged(*id, "runs twice"))
         })
         .await?;
         stop_copies(copies).await
@@ -95,11 +95,11 @@ impl Stage<'_> {
     /// A backup of all data directories is tried out at other addresses, and written to.
     async fn copy_all(&mut self, all: &[u64]) -> Result<(), Problem> {
         let mut copies = self.copy(all).await?;
-        copies.set_line(all, self.line);
-        self.start_beside(&mut copies, all).await?;
+        copies.set_peer_flags(all, self.peer_flags);
+        self.start_extra_nodes(&mut copies, all).await?;
         let clerk = clerk_of(&copies)?.with_deadline(HOLD);
         // Copies that have contacted their originals may refuse to serve, so the put may fail.
-        let (_served, held) = tokio::join!(clerk.put(ALIEN_KEY, "copy"), self.hold_undisturbed(HOLD));
+        let (_served, held) = tokio::join!(clerk.put(FOREIGN_KEY, "copy"), self.hold_undisturbed(HOLD));
         held?;
         stop_copies(copies).await
     }
@@ -107,23 +107,25 @@ impl Stage<'_> {
     /// A plain `serve` with a new data directory runs under a member's id, at that member's address.
     async fn stray(&mut self, member: &[u64]) -> Result<(), Problem> {
         self.unmount(member).await?;
-        self.nodes.set_line(member, Line::Alone);
-        self.start_strangers(member)?;
-        let is_fenced = |stage: &Self, id: &u64| stage.nodes.directory(*id).join("FENCED").exists();
-        self.until("the stray node is fenced", async |stage| member.iter().all(|id| is_fenced(stage, id)))
-            .await?;
+        self.nodes.set_peer_flags(member, PeerFlags::Alone);
+        self.start_foreign_nodes(member)?;
+        let is_fenced = |runner: &Self, id: &u64| runner.nodes.directory(*id).join("FENCED").exists();
+        self.wait_until("the stray node is fenced", async |runner| {
+            member.iter().all(|id| is_fenced(runner, id))
+        })
+        .await?;
         self.hold(HOLD).await?;
-        self.clients_are_served().await
+        self.wait_for_acknowledged_write().await
     }
 
     /// A minority boots with the volumes of another cluster that has the same node ids.
     async fn foreign(&mut self, minority: &[u64]) -> Result<(), Problem> {
-        let mut other = self.elsewhere()?;
+        let mut other = self.at_new_addresses()?;
         start(&mut other, &self.nodes.ids())?;
-        other.init(self.patience).await.map_err(cannot("bootstrap another cluster"))?;
-        self.put(&clerk_of(&other)?, ALIEN_KEY).await?;
-        let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running();
-        self.until("the other cluster's members know its id", all_know).await?;
+        other.init(self.timeout).await.map_err(cannot("bootstrap another cluster"))?;
+        self.put(&clerk_of(&other)?, FOREIGN_KEY).await?;
+        let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running_count();
+        self.wait_until("the other cluster's members know its id", all_know).await?;
         other.kill_all().await;
         self.unmount(minority).await?;
         for id in minority {
@@ -131,14 +133,14 @@ impl Stage<'_> {
                 .map_err(cannot("mount a volume"))?;
         }
         let before = self.contents(minority)?;
-        self.start_strangers(minority)?;
-        let is_refused = |stage: &Self, id: &u64| stage.nodes.has_said(*id, "another cluster");
-        self.until("the other cluster's nodes are refused", async |stage| {
-            minority.iter().all(|id| is_refused(stage, id))
+        self.start_foreign_nodes(minority)?;
+        let is_refused = |runner: &Self, id: &u64| runner.nodes.has_logged(*id, "another cluster");
+        self.wait_until("the other cluster's nodes are refused", async |runner| {
+            minority.iter().all(|id| is_refused(runner, id))
         })
         .await?;
         self.hold(HOLD_LONG).await?;
-        self.clients_are_served().await?;
+        self.wait_for_acknowledged_write().await?;
         self.kill(minority).await?;
         match self.contents(minority)? {
             after if after == before => Ok(()),
@@ -150,8 +152,10 @@ impl Stage<'_> {
 
     /// The members get different command lines in a rolling restart. Later all restart at once.
     async fn edited_lines(&mut self, all: &[u64]) -> Result<(), Problem> {
-        for (id, line) in all.iter().zip([Line::Join, Line::Alone, Line::Peers].into_iter().cycle()) {
-            self.nodes.set_line(&[*id], line);
+        for (id, peer_flags) in
+            all.iter().zip([PeerFlags::Join, PeerFlags::Alone, PeerFlags::Peers].into_iter().cycle())
+        {
+            self.nodes.set_peer_flags(&[*id], peer_flags);
             self.restart(&[*id]).await?;
         }
         self.restart(all).await
@@ -159,7 +163,7 @@ impl Stage<'_> {
 
     /// All members move to new addresses at once and take a write there. Then they move back, to where the clients are.
     async fn move_all(&mut self, all: &[u64]) -> Result<(), Problem> {
-        let mut moved = self.nodes.elsewhere(self.nodes.root()).map_err(cannot("find addresses"))?;
+        let mut moved = self.nodes.at_new_addresses(self.nodes.root()).map_err(cannot("find addresses"))?;
         self.kill(all).await?;
         std::mem::swap(self.nodes, &mut moved);
         let written = async {
@@ -180,7 +184,7 @@ impl Stage<'_> {
         let copies = self.copy(all).await?;
         let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
         let mut trial =
-            copies.elsewhere(&copies.root().join("restored")).map_err(cannot("find addresses"))?;
+            copies.at_new_addresses(&copies.root().join("restored")).map_err(cannot("find addresses"))?;
         let Some((id, address)) = all.first().and_then(|id| Some((*id, trial.address(*id)?))) else {
             return Ok(());
         };
@@ -188,14 +192,14 @@ impl Stage<'_> {
         let restoring =
             tokio::task::spawn_blocking(move || restore::look(&sources)?.restore(&options, AcceptLostWrites));
         let restored = restoring.await.map_err(cannot("restore"))?.map_err(cannot("restore"))?;
-        if Some(restored.cluster_id) == self.tally.cluster_id {
+        if Some(restored.cluster_id) == self.stats.cluster_id {
             return Err("the restored cluster has the id of its source".into());
         }
-        trial.set_line(&[id], Line::Alone);
-        self.start_beside(&mut trial, &[id]).await?;
+        trial.set_peer_flags(&[id], PeerFlags::Alone);
+        self.start_extra_nodes(&mut trial, &[id]).await?;
         let clerk = Clerk::connect(&[address], &ConnectOptions::default()).map_err(cannot("connect"))?;
         self.check_value(&clerk, OWN_KEY, Some(&value)).await?;
-        self.put(&clerk, ALIEN_KEY).await?;
+        self.put(&clerk, FOREIGN_KEY).await?;
         self.hold_undisturbed(HOLD).await?;
         stop_copies(trial).await
     }
@@ -203,10 +207,10 @@ impl Stage<'_> {
     /// A script replaces the disks of a majority, each as soon as `tolerates` is above 0.
     async fn disks_in_turn(&mut self, majority: &[u64]) -> Result<(), Problem> {
         for id in majority {
-            let may_fail = async |stage: &mut Self| {
-                stage.members().await.is_some_and(|members| members.tolerates > Some(0))
+            let may_fail = async |runner: &mut Self| {
+                runner.members().await.is_some_and(|members| members.tolerates > Some(0))
             };
-            self.until("the cluster tolerates another failure", may_fail).await?;
+            self.wait_until("the cluster tolerates another failure", may_fail).await?;
             self.kill(&[*id]).await?;
             remove(&self.nodes.directory(*id))?;
             self.start(&[*id])?;
@@ -232,10 +236,10 @@ fn clerk_of(nodes: &Nodes) -> Result<Clerk, Problem> {
 
 /// Kills the copies, and fails if contact with the originals made one of them exit or quarantine its log.
 async fn stop_copies(mut copies: Nodes) -> Result<(), Problem> {
-    let ended = copies.ended_by_itself();
+    let ended = copies.take_unexpected_exit();
     copies.kill_all().await;
     match (ended, copies.ids().into_iter().find(|id| copies.directory(*id).join("damaged").exists())) {
-        (Some(ended), _) => Err(format!("the copy of {}", ended.words)),
+        (Some(ended), _) => Err(format!("the copy of {}", ended.message)),
         (None, Some(id)) => Err(format!("the copy of node {id} has quarantined its log")),
         (None, None) => Ok(()),
     }

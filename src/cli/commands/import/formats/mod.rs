@@ -40,7 +40,7 @@ pub(super) struct Options {
     pub(super) lossy: bool,
     /// An export of etcd may have no value at all.
     pub(super) empty_values: bool,
-    pub(super) layout: csv::Layout,
+    pub(super) layout: csv::TableLayout,
 }
 
 impl Options {
@@ -56,11 +56,11 @@ impl Options {
 }
 
 /// Receives each pair. An error stops the reader, which returns it.
-pub(super) type Sink<'a> = &'a mut dyn FnMut(Pair) -> Result<(), String>;
+pub(super) type PairSink<'a> = &'a mut dyn FnMut(Pair) -> Result<(), String>;
 
 /// What is known at the end of a file.
 #[derive(Debug, Default)]
-pub(super) struct End {
+pub(super) struct FileSummary {
     /// The number of lines, or of pairs in a JSON document.
     pub(super) lines: usize,
     /// The log index of the cluster that it was exported from; 0 if it has none.
@@ -71,7 +71,7 @@ pub(super) struct End {
 
 impl Format {
     /// What [`Pair::line`] counts.
-    pub(super) fn unit(self) -> &'static str {
+    pub(super) fn position_unit(self) -> &'static str {
         match self {
             Self::Jsonl | Self::Csv | Self::Env | Self::Properties => "line",
             Self::Json | Self::Etcd | Self::Consul => "pair",
@@ -79,7 +79,12 @@ impl Format {
     }
 
     /// Reads all of `input`.
-    pub(super) fn read(self, input: impl BufRead, options: &Options, sink: Sink<'_>) -> Result<End, String> {
+    pub(super) fn read(
+        self,
+        input: impl BufRead,
+        options: &Options,
+        sink: PairSink<'_>,
+    ) -> Result<FileSummary, String> {
         let lines = match self {
             Self::Jsonl => return read_lines(input, options, sink),
             Self::Csv => {
@@ -91,7 +96,7 @@ impl Format {
             Self::Env => env::read(input, sink).map_err(|why| format!("as KEY=VALUE lines: {why}"))?,
             Self::Json | Self::Etcd | Self::Consul => json::read(self, input, options, sink)?,
         };
-        Ok(End { lines, ..End::default() })
+        Ok(FileSummary { lines, ..FileSummary::default() })
     }
 
     /// The format of a file that starts with `head`: `given`, or else detected, with JSON lines as the default.
@@ -101,7 +106,7 @@ impl Format {
             !text.contains('\0')
                 && text.lines().next().is_some_and(|line| env::is_assignment(line) && !line.ends_with('='))
         });
-        match (unsupported::by_content(head).filter(|_| !is_env), given) {
+        match (unsupported::advice_by_content(head).filter(|_| !is_env), given) {
             (Some(why), _) => Err(why),
             (None, Some(format)) => Ok(format),
             (None, None) => Ok(Self::detect(name, head)?),
@@ -126,8 +131,8 @@ impl Format {
                 .any(|field| members.starts_with(&format!("\"header\":{{\"{field}\"")));
         let first = text.lines().map(str::trim).find(|line| !line.is_empty() && !line.starts_with('#'));
         let first = first.unwrap_or_default();
-        let other = unsupported::by_first_line(first);
-        Ok(match (text.chars().next(), unsupported::by_name(name)) {
+        let other = unsupported::advice_by_first_line(first);
+        Ok(match (text.chars().next(), unsupported::advice_by_file_name(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
             _ if ends(&[".jsonl", ".ndjson"]) || pairs::begins(head) => Self::Jsonl,
             (Some('{'), _) if is_etcd => Self::Etcd,
@@ -136,7 +141,7 @@ impl Format {
             (_, Some(why)) if !env::is_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
             _ if ends(&[".properties"]) => Self::Properties,
-            _ if env::begins(first) && !csv::is_announced(text) => Self::Env,
+            _ if env::begins(first) && !csv::has_sep_line_and_header(text) => Self::Env,
             _ if csv::has_header(text) => Self::Csv,
             _ if other.is_none() && csv::begins(first) => Self::Csv,
             _ => other.map_or(Ok(Self::Jsonl), Err)?,
@@ -145,7 +150,7 @@ impl Format {
 }
 
 /// Reads the first bytes of `input`, for [`Format::of`].
-pub(super) fn head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
+pub(super) fn read_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
     while (head.len() as u64) < HEAD_BYTES && !pairs::begins(&head) {
@@ -162,7 +167,7 @@ pub(super) fn may_have_only_keys(head: &[u8]) -> bool {
     !matches!(pairs.next(), Some(Ok(_))) || pairs.has_only_keys()
 }
 
-fn read_lines(input: impl BufRead, options: &Options, sink: Sink<'_>) -> Result<End, String> {
+fn read_lines(input: impl BufRead, options: &Options, sink: PairSink<'_>) -> Result<FileSummary, String> {
     let mut pairs = Pairs::new(input).partial(options.partial).lossy(options.lossy);
     for pair in &mut pairs {
         sink(pair.map_err(|error| error.to_string())?)?;
@@ -173,16 +178,16 @@ fn read_lines(input: impl BufRead, options: &Options, sink: Sink<'_>) -> Result<
             "has no last line that says how many pairs there are, so some may be missing; --partial takes it as it is".into()
         );
     }
-    Ok(End { lines: pairs.lines(), index: pairs.index(), notes: Vec::new() })
+    Ok(FileSummary { lines: pairs.lines(), index: pairs.index(), notes: Vec::new() })
 }
 
 /// Fails once more than [`RECORD_BYTES_MAX`] bytes were read since `read` was reset to 0: the parser would buffer them all.
-pub(super) struct Bounded<'a, R> {
+pub(super) struct BoundedReader<'a, R> {
     pub(super) input: R,
     pub(super) read: &'a Cell<usize>,
 }
 
-impl<R: Read> Read for Bounded<'_, R> {
+impl<R: Read> Read for BoundedReader<'_, R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.read.get() > RECORD_BYTES_MAX {
             return Err(io::Error::other(format!(

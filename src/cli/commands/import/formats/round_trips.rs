@@ -7,7 +7,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 
-use super::tests::pairs_of;
+use super::tests::read_pairs;
 use super::*;
 
 const SEEDS: u64 = 300;
@@ -21,9 +21,9 @@ const PIECES: &[&str] = &[
 type Map = BTreeMap<String, String>;
 
 /// A linear congruential generator; its low bits are poor and are not used.
-struct Dice(u64);
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) as usize % bound
@@ -47,53 +47,57 @@ impl Dice {
 }
 
 /// A file, and the map that it is meant to hold.
-struct Written {
+struct GeneratedFile {
     name: &'static str,
     text: String,
     options: Options,
     map: Map,
 }
 
-fn written(name: &'static str, text: String, map: Map) -> Written {
-    Written { name, text, options: Options::default(), map }
+fn generated_file(name: &'static str, text: String, map: Map) -> GeneratedFile {
+    GeneratedFile { name, text, options: Options::default(), map }
 }
 
-fn json_lines(dice: &mut Dice) -> Written {
-    let map = dice.map();
+fn json_lines(random: &mut Lcg) -> GeneratedFile {
+    let map = random.map();
     let lines = map.iter().map(|(key, value)| pairs::pair(key.as_bytes(), value.as_bytes(), 7, None));
     let lines: Vec<String> =
         lines.chain([pairs::end(map.len() as u64, 9)]).map(|line| line.to_string()).collect();
-    written("-", lines.join(dice.pick(&["\n", "\r\n", "\n\n"])), map)
+    generated_file("-", lines.join(random.pick(&["\n", "\r\n", "\n\n"])), map)
 }
 
-fn document(dice: &mut Dice, document: Value, map: Map) -> Written {
-    written("-", if dice.below(2) == 0 { format!("{document}") } else { format!("{document:#}\n") }, map)
+fn document(random: &mut Lcg, document: Value, map: Map) -> GeneratedFile {
+    generated_file(
+        "-",
+        if random.below(2) == 0 { format!("{document}") } else { format!("{document:#}\n") },
+        map,
+    )
 }
 
-fn object(dice: &mut Dice) -> Written {
-    let map = dice.map();
-    document(dice, json!(map), map)
+fn object(random: &mut Lcg) -> GeneratedFile {
+    let map = random.map();
+    document(random, json!(map), map)
 }
 
-fn etcd(dice: &mut Dice) -> Written {
-    let map = dice.map();
+fn etcd(random: &mut Lcg) -> GeneratedFile {
+    let map = random.map();
     let pair = |(key, value): (&String, &String)| match value.as_str() {
         "" => json!({ "key": STANDARD.encode(key), "mod_revision": 2 }),
         value => json!({ "key": STANDARD.encode(key), "mod_revision": 2, "value": STANDARD.encode(value) }),
     };
     let pairs: Vec<Value> = map.iter().map(pair).collect();
-    document(dice, json!({ "header": { "revision": 2 }, "kvs": pairs, "count": map.len() }), map)
+    document(random, json!({ "header": { "revision": 2 }, "kvs": pairs, "count": map.len() }), map)
 }
 
-fn consul(dice: &mut Dice) -> Written {
-    let (map, namespace) = (dice.map(), dice.pick(&[None, Some("team")]));
+fn consul(random: &mut Lcg) -> GeneratedFile {
+    let (map, namespace) = (random.map(), random.pick(&[None, Some("team")]));
     let pair = |(key, value)| json!({ "key": key, "flags": 0, "value": STANDARD.encode(value), "namespace": namespace });
-    document(dice, map.iter().map(pair).collect(), map)
+    document(random, map.iter().map(pair).collect(), map)
 }
 
-fn table(dice: &mut Dice) -> Written {
-    let (map, delimiter) = (dice.map(), dice.pick(&[",", ";", "\t", "|"]));
-    let (line_end, quotes_all) = (dice.pick(&["\n", "\r\n", "\r"]), dice.below(3) == 0);
+fn table(random: &mut Lcg) -> GeneratedFile {
+    let (map, delimiter) = (random.map(), random.pick(&[",", ";", "\t", "|"]));
+    let (line_end, quotes_all) = (random.pick(&["\n", "\r\n", "\r"]), random.below(3) == 0);
     let cell = |text: &str| {
         let needs_quotes = text.contains(delimiter) || text.contains(['"', '\r', '\n']);
         if quotes_all || needs_quotes {
@@ -103,14 +107,14 @@ fn table(dice: &mut Dice) -> Written {
         }
     };
     // Indexes into: key, value, a row's number, a comment.
-    let order: &[usize] = dice.pick(&[&[0, 1][..], &[1, 0], &[2, 0, 1], &[0, 1, 3], &[3, 1, 2, 0]]);
+    let order: &[usize] = random.pick(&[&[0, 1][..], &[1, 0], &[2, 0, 1], &[0, 1, 3], &[3, 1, 2, 0]]);
     let row = |cells: [&str; 4]| order.iter().map(|at| cell(cells[*at])).collect::<Vec<_>>().join(delimiter);
     let number = |wanted| order.iter().position(|at| *at == wanted).map(|at| (at + 1).to_string());
-    let (mut rows, mut layout) = (Vec::new(), csv::Layout::default());
-    if dice.below(4) == 0 {
+    let (mut rows, mut layout) = (Vec::new(), csv::TableLayout::default());
+    if random.below(4) == 0 {
         rows.push(format!("sep={delimiter}"));
     }
-    match dice.below(3) {
+    match random.below(3) {
         0 => rows.push(row(["Key", "VALUE", "", "comment"])),
         1 => {
             rows.push(row(["name", "größe", "id", "key"]));
@@ -122,58 +126,59 @@ fn table(dice: &mut Dice) -> Written {
         }
     }
     for (at, (key, value)) in map.iter().enumerate() {
-        rows.push(row([key, value, &at.to_string(), &dice.text()]));
-        rows.extend((dice.below(8) == 0).then(String::new));
+        rows.push(row([key, value, &at.to_string(), &random.text()]));
+        rows.extend((random.below(8) == 0).then(String::new));
     }
-    let text = rows.join(line_end) + dice.pick(&["", line_end]);
-    Written { name: "a.csv", text, options: Options { layout, ..Options::default() }, map }
+    let text = rows.join(line_end) + random.pick(&["", line_end]);
+    GeneratedFile { name: "a.csv", text, options: Options { layout, ..Options::default() }, map }
 }
 
 /// Leaves out a value that has no spelling on which the three readers agree.
-fn dot_env(dice: &mut Dice) -> Written {
-    let (mut map, mut text, line_end) = (Map::new(), String::new(), dice.pick(&["\n", "\r\n"]));
+fn dot_env(random: &mut Lcg) -> GeneratedFile {
+    let (mut map, mut text, line_end) = (Map::new(), String::new(), random.pick(&["\n", "\r\n"]));
     for at in 0..10 {
-        let (key, value) = (format!("{}{at}", dice.pick(&["K", "log-", "a.b_", "export"])), dice.text());
+        let (key, value) = (format!("{}{at}", random.pick(&["K", "log-", "a.b_", "export"])), random.text());
         let has = |parts: &[&str]| parts.iter().any(|part| value.contains(part));
         let is_bare = !has(&["#", "$", "\n", "\r", "\u{2028}"]) && !value.starts_with(['"', '\'', '`']);
         let spellings = [
             (is_bare && !value.is_empty() && value.trim() == value).then(|| value.clone()),
             (!has(&["'", "\\\\", "${", "\r"]) && !value.ends_with('\\')).then(|| format!("'{value}'")),
             (!has(&["\"", "\\", "$"])).then(|| {
-                format!("\"{}\"", value.replace('\r', "\\r").replace('\n', dice.pick(&["\n", "\\n"])))
+                format!("\"{}\"", value.replace('\r', "\\r").replace('\n', random.pick(&["\n", "\\n"])))
             }),
         ];
         let spellings: Vec<&String> = spellings.iter().flatten().collect();
         if !spellings.is_empty() {
             let (before, equals) =
-                (dice.pick(&["", "export ", "  ", "# it's\n", "\n"]), dice.pick(&["=", " = "]));
-            let (spelling, after) = (dice.pick(&spellings), dice.pick(&["", " ", " # don't", "  # \"$x"]));
+                (random.pick(&["", "export ", "  ", "# it's\n", "\n"]), random.pick(&["=", " = "]));
+            let (spelling, after) =
+                (random.pick(&spellings), random.pick(&["", " ", " # don't", "  # \"$x"]));
             text += &format!("{before}{key}{equals}{spelling}{after}{line_end}");
             map.insert(key, value);
         }
     }
-    written(".env", text, map)
+    generated_file(".env", text, map)
 }
 
-fn properties(dice: &mut Dice) -> Written {
-    let value = |dice: &mut Dice| dice.text().replace(['\\', '\r', '\n'], "").trim_start().to_owned();
-    let map: Map = (0..8).map(|at| (format!("db/url.{at}"), value(dice))).collect();
+fn properties(random: &mut Lcg) -> GeneratedFile {
+    let value = |random: &mut Lcg| random.text().replace(['\\', '\r', '\n'], "").trim_start().to_owned();
+    let map: Map = (0..8).map(|at| (format!("db/url.{at}"), value(random))).collect();
     let line = |(key, value)| {
-        format!("{key}{}{value}{}", dice.pick(&["=", " = ", ": "]), dice.pick(&["\n", "\r\n! c\n"]))
+        format!("{key}{}{value}{}", random.pick(&["=", " = ", ": "]), random.pick(&["\n", "\r\n! c\n"]))
     };
-    written("a.properties", map.iter().map(line).collect(), map)
+    generated_file("a.properties", map.iter().map(line).collect(), map)
 }
 
 /// As an editor, PowerShell or `gzip` leaves it.
-fn saved(dice: &mut Dice, text: &str) -> Vec<u8> {
+fn encode_at_random(random: &mut Lcg, text: &str) -> Vec<u8> {
     let marked = format!("\u{feff}{text}");
-    let bytes: Vec<u8> = match dice.below(6) {
+    let bytes: Vec<u8> = match random.below(6) {
         0 => marked.into(),
         1 => marked.encode_utf16().flat_map(u16::to_le_bytes).collect(),
         2 => marked.encode_utf16().flat_map(u16::to_be_bytes).collect(),
         _ => text.into(),
     };
-    if dice.below(10) > 0 {
+    if random.below(10) > 0 {
         return bytes;
     }
     let mut packed = Vec::new();
@@ -188,13 +193,13 @@ fn random_maps_come_back_from_each_format() {
         number("RAFTMAP_SEED").map_or(0..number("RAFTMAP_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
     assert!(!seeds.is_empty(), "no seed, no test");
     for seed in seeds {
-        let mut dice = Dice(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
+        let mut random = Lcg(seed.wrapping_mul(0x9e37_79b9_7f4a_7c15));
         for write in [json_lines, object, etcd, consul, table, dot_env, properties] {
-            let Written { name, text, options, map } = write(&mut dice);
+            let GeneratedFile { name, text, options, map } = write(&mut random);
             let text_of = |bytes| String::from_utf8(bytes).unwrap();
-            let bytes = saved(&mut dice, &text);
+            let bytes = encode_at_random(&mut random, &text);
             let found = std::panic::catch_unwind(|| {
-                let (pairs, _) = pairs_of(name, &bytes, &options)?;
+                let (pairs, _) = read_pairs(name, &bytes, &options)?;
                 Ok::<Vec<_>, String>(
                     pairs.into_iter().map(|pair| (text_of(pair.key), text_of(pair.value))).collect(),
                 )

@@ -5,14 +5,14 @@ use crate::cli::args::files;
 use crate::cli::commands::import::duplicates::Duplicates;
 
 /// Opens and reads a file as the command does. Also returns the notes.
-pub(super) fn pairs_of(
+pub(super) fn read_pairs(
     name: &str,
     bytes: &[u8],
     options: &Options,
 ) -> Result<(Vec<Pair>, Vec<String>), String> {
-    let open = || files::unpacked(io::Cursor::new(bytes.to_vec())).unwrap();
+    let open = || files::decompress_and_decode(io::Cursor::new(bytes.to_vec())).unwrap();
     let given = options.layout.is_given().then_some(Format::Csv);
-    let format = Format::of(given, name.as_ref(), &head(open()).unwrap())?;
+    let format = Format::of(given, name.as_ref(), &read_head(open()).unwrap())?;
     let (mut pairs, mut duplicates) = (Vec::new(), Duplicates::default());
     let end = format
         .read(open(), options, &mut |pair| duplicates.check(format, &pair).map(|()| pairs.push(pair)))?;
@@ -22,48 +22,48 @@ pub(super) fn pairs_of(
 
 /// The pairs as `key=value`, joined by `|`.
 fn read(name: &str, text: impl AsRef<[u8]>, options: &Options) -> Result<String, String> {
-    let words = |Pair { key, value, ttl, .. }| {
+    let describe = |Pair { key, value, ttl, .. }| {
         let ttl = ttl.map(|ttl| format!(" for {ttl:?}")).unwrap_or_default();
         format!("{}={}{ttl}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
     };
-    Ok(pairs_of(name, text.as_ref(), options)?.0.into_iter().map(words).collect::<Vec<_>>().join("|"))
+    Ok(read_pairs(name, text.as_ref(), options)?.0.into_iter().map(describe).collect::<Vec<_>>().join("|"))
 }
 
 fn notes(text: &str) -> String {
-    pairs_of("-", text.as_bytes(), &Options::default()).unwrap().1.join("|")
+    read_pairs("-", text.as_bytes(), &Options::default()).unwrap().1.join("|")
 }
 
 #[track_caller]
-fn check(text: &str, expected: &str) {
+fn assert_pairs(text: &str, expected: &str) {
     for text in [text.to_owned(), format!("\u{feff}{text}"), text.trim_end().to_owned()] {
         assert_eq!(read("-", &text, &Options::default()).as_deref(), Ok(expected), "{text:?}");
     }
 }
 
 #[track_caller]
-fn refuse(name: &str, text: impl AsRef<[u8]>, words: &str) {
-    let why = read(name, text, &Options::default()).expect_err(words);
-    assert!(why.contains(words), "{why}");
+fn assert_refused(name: &str, text: impl AsRef<[u8]>, message: &str) {
+    let why = read(name, text, &Options::default()).expect_err(message);
+    assert!(why.contains(message), "{why}");
 }
 
 #[test]
 fn tables_are_read_as_spreadsheets_save_them() {
-    check("key,value\na,1\nb,\n", "a=1|b=");
-    check("Key;Value\r\na;1,5\r\n;\r\n\r\n", "a=1,5");
-    check("sep=;\nSettings;\n;\n\"value\";\"key\";\n\"x;\"\"y\"\"\nz\";a;\n", "a=x;\"y\"\nz");
-    check("key\tvalue\tfor_ms\na\t 007\t1500\nb\tx\t\n", "a= 007 for 1.5s|b=x");
-    check("key, value\na, 1\n", "a=1");
-    check("key,value\ra,1\rb,2\r", "a=1|b=2");
-    check("key,value\r\r\na,1\r\r\n", "a=1");
-    check("key, value\nprompt,\"> \"\nb, \"1,5\"\n", "prompt=> |b=1,5");
-    check("key\tvalue\ndisk\t5\" wide\njson\t{\"a\":\"b\"}\n", "disk=5\" wide|json={\"a\":\"b\"}");
-    check("sep=|\nkey|value\n\" \"|\" \"\n", " = ");
+    assert_pairs("key,value\na,1\nb,\n", "a=1|b=");
+    assert_pairs("Key;Value\r\na;1,5\r\n;\r\n\r\n", "a=1,5");
+    assert_pairs("sep=;\nSettings;\n;\n\"value\";\"key\";\n\"x;\"\"y\"\"\nz\";a;\n", "a=x;\"y\"\nz");
+    assert_pairs("key\tvalue\tfor_ms\na\t 007\t1500\nb\tx\t\n", "a= 007 for 1.5s|b=x");
+    assert_pairs("key, value\na, 1\n", "a=1");
+    assert_pairs("key,value\ra,1\rb,2\r", "a=1|b=2");
+    assert_pairs("key,value\r\r\na,1\r\r\n", "a=1");
+    assert_pairs("key, value\nprompt,\"> \"\nb, \"1,5\"\n", "prompt=> |b=1,5");
+    assert_pairs("key\tvalue\ndisk\t5\" wide\njson\t{\"a\":\"b\"}\n", "disk=5\" wide|json={\"a\":\"b\"}");
+    assert_pairs("sep=|\nkey|value\n\" \"|\" \"\n", " = ");
 }
 
 #[test]
 fn other_columns_are_left_out_with_a_note() {
-    check("key,value,release\na,1,me\nb,2\n", "a=1|b=2");
-    check(",key,value\n0,a,1\n", "a=1");
+    assert_pairs("key,value,release\na,1,me\nb,2\n", "a=1|b=2");
+    assert_pairs(",key,value\n0,a,1\n", "a=1");
     assert_eq!(notes(",key,value,Owner,\n0,a,1,me,\n"), "columns that are not imported: number 1, `owner`");
     assert_eq!(notes("Settings\nkey,value\n"), "line 1 stands above the header, and is not imported");
     assert_eq!(
@@ -78,13 +78,13 @@ fn other_columns_are_left_out_with_a_note() {
 fn flags_name_the_columns() {
     let table = |columns: Option<(&str, &str)>, no_header, text| {
         let (key_column, value_column) = columns.map(|(key, value)| (key.into(), value.into())).unzip();
-        let layout = csv::Layout { key_column, value_column, no_header, delimiter: None };
+        let layout = csv::TableLayout { key_column, value_column, no_header, delimiter: None };
         read("-", text, &Options { layout, ..Options::default() }).unwrap_or_else(|why| why)
     };
     assert_eq!(table(Some(("E-Mail", "role")), false, "id;role;e-mail;ttl\n1;admin;a@b;5\n"), "a@b=admin");
     assert_eq!(table(None, true, "a\t1\nb\t2,5\n"), "a=1|b=2,5");
     assert_eq!(table(Some(("3", "1")), true, "1,x,a\n"), "a=1");
-    for (found, words) in [
+    for (found, message) in [
         (table(Some(("1", "2")), false, "a,1\nb,2\n"), "pass --no-header"),
         (table(Some(("a", "b")), true, "a,b\n"), "give its number"),
         (table(None, true, "key,value\na,1\n"), "line 1: is a header"),
@@ -92,69 +92,69 @@ fn flags_name_the_columns() {
         (table(None, true, "a,1,5\n"), "line 1: has a cell outside"),
         (table(Some(("1", "2")), true, "a,1,5\nb,2\n"), "line 2: has 2 cells"),
     ] {
-        assert!(found.contains(words), "{found}");
+        assert!(found.contains(message), "{found}");
     }
 }
 
 #[test]
 fn a_table_that_is_ambiguous_is_refused() {
-    refuse("a.csv", "a,1\nb,2\n", "--no-header");
-    refuse("-", "name;role\nann;admin\n", "--key-column");
-    refuse("a.csv", "a,1\nkey,value\n", "line 1: has several cells");
-    refuse("-", "key,value,TTL\na,1,5\n", "the column `ttl` would be lost");
+    assert_refused("a.csv", "a,1\nb,2\n", "--no-header");
+    assert_refused("-", "name;role\nann;admin\n", "--key-column");
+    assert_refused("a.csv", "a,1\nkey,value\n", "line 1: has several cells");
+    assert_refused("-", "key,value,TTL\na,1,5\n", "the column `ttl` would be lost");
     for column in ["for-ms", "for_s", "timeout_ms", "keyTtl"] {
-        refuse("-", format!("key,value,{column}\na,1,5\n"), "would be lost");
+        assert_refused("-", format!("key,value,{column}\na,1,5\n"), "would be lost");
     }
-    refuse("-", "|key|value|\n|---|---|\n|a|1|\n", "line 2: is the rule of a Markdown table");
-    refuse("-", "key,value,key\n", "two columns");
-    refuse("-", "key,value\na,1\nb,1,5\n", "line 3: has a cell outside");
-    refuse("-", "key,value\na\n", "line 2: has no value");
-    refuse("-", "key,value\na,\"1\nb,2\n", "line 2: a double quote is not closed");
-    refuse("-", "key,value\na, \"1\"\n", "line 2: has a blank before a quote");
-    refuse("-", "key  ,value\nab   ,1\n", "line 2: has a blank at the end");
-    refuse("-", "key\tvalue\nmotto\t\"Hi\" she said\n", "line 2: has text after a closing quote");
-    refuse("-", "key,value\nconfig,\"{\"a\":\"b\"}\"\n", "line 2: has text after a closing quote");
-    refuse(
+    assert_refused("-", "|key|value|\n|---|---|\n|a|1|\n", "line 2: is the rule of a Markdown table");
+    assert_refused("-", "key,value,key\n", "two columns");
+    assert_refused("-", "key,value\na,1\nb,1,5\n", "line 3: has a cell outside");
+    assert_refused("-", "key,value\na\n", "line 2: has no value");
+    assert_refused("-", "key,value\na,\"1\nb,2\n", "line 2: a double quote is not closed");
+    assert_refused("-", "key,value\na, \"1\"\n", "line 2: has a blank before a quote");
+    assert_refused("-", "key  ,value\nab   ,1\n", "line 2: has a blank at the end");
+    assert_refused("-", "key\tvalue\nmotto\t\"Hi\" she said\n", "line 2: has text after a closing quote");
+    assert_refused("-", "key,value\nconfig,\"{\"a\":\"b\"}\"\n", "line 2: has text after a closing quote");
+    assert_refused(
         "-",
         "key,value\na,\"1\nb,2\nc,\"3\"\n",
         "line 2: a double quote is not closed before the next one in line 4",
     );
-    refuse("-", "key,value\r\n\r\na,\"1\r\n2\"\r\nkey,value\r\n", "line 5: is a header");
-    refuse("-", "key,value\na,1\n\u{feff}\"Value\",Key\n", "line 3: is a header");
-    refuse("-", "key,value\na,1\n\u{feff}b,2\n", "line 3: starts with a byte order mark");
-    refuse("-", "key,value\na,1\rb,2\n", "line 2: has a carriage return");
-    refuse("-", "key,value\nb\0,\x002\0\n\0", "line 2: has a NUL");
-    refuse("-", "id,key,value,note\na,1,x\n", "line 2: has 3 cells");
-    refuse("-", "key,value,\na,1,5\n", "line 2: has a cell outside");
-    refuse("-", "key,value\na,1\na,2\n", "line 3: `a` has another value in line 2");
-    refuse("a.csv", "\"title\nkey,value\na,1\"\n", "swallows the header");
-    refuse("-", format!("key,value\na{}", ",".repeat(20_000)), "line 2: has more than");
-    refuse("-", b"key,value\ngr\xf6\xdfe,1\n", "line 2: is not UTF-8");
-    refuse("-", "key,value,for_ms\na,1,1.5\n", "`for_ms` is `1.5`");
+    assert_refused("-", "key,value\r\n\r\na,\"1\r\n2\"\r\nkey,value\r\n", "line 5: is a header");
+    assert_refused("-", "key,value\na,1\n\u{feff}\"Value\",Key\n", "line 3: is a header");
+    assert_refused("-", "key,value\na,1\n\u{feff}b,2\n", "line 3: starts with a byte order mark");
+    assert_refused("-", "key,value\na,1\rb,2\n", "line 2: has a carriage return");
+    assert_refused("-", "key,value\nb\0,\x002\0\n\0", "line 2: has a NUL");
+    assert_refused("-", "id,key,value,note\na,1,x\n", "line 2: has 3 cells");
+    assert_refused("-", "key,value,\na,1,5\n", "line 2: has a cell outside");
+    assert_refused("-", "key,value\na,1\na,2\n", "line 3: `a` has another value in line 2");
+    assert_refused("a.csv", "\"title\nkey,value\na,1\"\n", "swallows the header");
+    assert_refused("-", format!("key,value\na{}", ",".repeat(20_000)), "line 2: has more than");
+    assert_refused("-", b"key,value\ngr\xf6\xdfe,1\n", "line 2: is not UTF-8");
+    assert_refused("-", "key,value,for_ms\na,1,1.5\n", "`for_ms` is `1.5`");
 }
 
 #[test]
 fn env_files_are_read_as_their_three_readers_agree() {
-    check("# settings\r\n\r\nA=1\r\nexport B = two # why\r\nC=\r\n", "A=1|B=two|C=");
-    check(
+    assert_pairs("# settings\r\n\r\nA=1\r\nexport B = two # why\r\nC=\r\n", "A=1|B=two|C=");
+    assert_pairs(
         "HOST=db  # don't\nOWNER=O'Brien\nPORT=1\nDEPUTY=D'Arcy\n",
         "HOST=db|OWNER=O'Brien|PORT=1|DEPUTY=D'Arcy",
     );
-    check(
+    assert_pairs(
         "A=[\"a\",\"b\"]\nB={\"beta\":true}\nC=CORP\\nancy\n",
         "A=[\"a\",\"b\"]|B={\"beta\":true}|C=CORP\\nancy",
     );
-    check(
+    assert_pairs(
         "log-level=info\nAPP_NAME=My App\nlog.dir='/var/log'\n",
         "log-level=info|APP_NAME=My App|log.dir=/var/log",
     );
-    check(
+    assert_pairs(
         "A='x $y \\n'\nB=\"x \\d\\n\"# c\nC=5$ or $1\nD='#f00'\n",
         "A=x $y \\n|B=x \\d\n|C=5$ or $1|D=#f00",
     );
-    check("# it's mine\nA=\"one\n\n# two\"\nexport=2\n", "A=one\n\n# two|export=2");
-    check("COLUMNS=id,key,value\nsep=,\n", "COLUMNS=id,key,value|sep=,");
-    check("A=1\nB=2\nA=3\n", "B=2|A=3");
+    assert_pairs("# it's mine\nA=\"one\n\n# two\"\nexport=2\n", "A=one\n\n# two|export=2");
+    assert_pairs("COLUMNS=id,key,value\nsep=,\n", "COLUMNS=id,key,value|sep=,");
+    assert_pairs("A=1\nB=2\nA=3\n", "B=2|A=3");
     assert_eq!(
         notes("A=1\nA=2\nA=1\n"),
         "line 2 sets `A` again, and replaces line 1; 2 lines in all are replaced"
@@ -164,7 +164,7 @@ fn env_files_are_read_as_their_three_readers_agree() {
 #[test]
 fn a_line_that_the_three_read_differently_is_refused_with_advice_that_works() {
     // The line, words of the message, and the line after following them.
-    for (line, words, mended) in [
+    for (line, message, corrected) in [
         ("COLOR=#ff0000", "to keep the `#`, put the value in single quotes", "COLOR='#ff0000'"),
         ("A=it's#1", "to keep the `#`, put the value in double quotes", "A=\"it's#1\""),
         ("A= # none", "KEY='' #", "A='' # none"),
@@ -190,12 +190,12 @@ fn a_line_that_the_three_read_differently_is_refused_with_advice_that_works() {
         ("a/b=1", "only ASCII letters", "a.b=1"),
     ] {
         let file = |line| format!("FIRST=1\n{line}\n");
-        refuse("-", file(line), "line 2: ");
-        refuse("-", file(line), words);
-        read("-", file(mended), &Options::default()).expect(mended);
+        assert_refused("-", file(line), "line 2: ");
+        assert_refused("-", file(line), message);
+        read("-", file(corrected), &Options::default()).expect(corrected);
     }
-    refuse(".env", b"A=1\n# gr\xf6\xdfe\n", "line 2: is not UTF-8");
-    refuse(".env", b"\xff\xfeA\0=\0x\0\n\0B\0=\0\x3d\xd8", "line 2: is not UTF-8");
+    assert_refused(".env", b"A=1\n# gr\xf6\xdfe\n", "line 2: is not UTF-8");
+    assert_refused(".env", b"\xff\xfeA\0=\0x\0\n\0B\0=\0\x3d\xd8", "line 2: is not UTF-8");
 }
 
 #[test]
@@ -203,11 +203,11 @@ fn properties_are_not_read_as_an_env_file() {
     let found = read("a.properties", "! c\ncolor = #f00 # red\nname: \"x\" ${y}\n", &Options::default());
     assert_eq!(found.as_deref(), Ok("color=#f00 # red|name=\"x\" ${y}"));
     let (pairs, notes) =
-        pairs_of("a.properties", b"a\\=b=C\\:\\\\My\\ App\nb=\"x\"\n", &Options::default()).unwrap();
+        read_pairs("a.properties", b"a\\=b=C\\:\\\\My\\ App\nb=\"x\"\n", &Options::default()).unwrap();
     assert_eq!((&pairs[0].key[..], &pairs[0].value[..]), (&b"a=b"[..], &b"C:\\My App"[..]));
     assert!(notes[0].contains("first in line 2"), "{notes:?}");
-    refuse("a.properties", "a=1\ndir=C:\\temp\n", "line 2: has a backslash");
-    refuse("a.properties", "just words\n", "line 1: has no `=`");
+    assert_refused("a.properties", "a=1\ndir=C:\\temp\n", "line 2: has a backslash");
+    assert_refused("a.properties", "just words\n", "line 1: has no `=`");
 }
 
 #[test]
@@ -215,46 +215,46 @@ fn assignments_are_read_whatever_the_name_of_their_file_or_their_first_key() {
     for name in ["a.ini", "a.yaml", "a.toml", ".env.properties"] {
         assert_eq!(read(name, "A=1\nb = \"x\"\n", &Options::default()).as_deref(), Ok("A=1|b=x"), "{name}");
     }
-    check("REDIS00_HOST=db\n", "REDIS00_HOST=db");
+    assert_pairs("REDIS00_HOST=db\n", "REDIS00_HOST=db");
 }
 
 #[test]
 fn other_files_are_named_for_what_they_are() {
     for name in ["-", "a.csv", ".env"] {
-        refuse(name, b"PK\x03\x04\x14\0\xff xl/workbook.xml", "is a spreadsheet");
-        refuse(
+        assert_refused(name, b"PK\x03\x04\x14\0\xff xl/workbook.xml", "is a spreadsheet");
+        assert_refused(
             name,
             b"PK\x03\x04\x14\0mimetypeapplication/vnd.oasis.opendocument.spreadsheet",
             "is a spreadsheet",
         );
-        refuse(name, b"PK\x03\x04\x14\0a.csv\nkey,value\n", "is a zip archive");
-        refuse(name, b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", ".xls");
-        refuse(name, b"RAFTSNP\x01\xff", "is a backup");
-        refuse(name, b"\x28\xb5\x2f\xfd\x04", "zstd");
-        refuse(name, [&b"a.csv"[..], &[0; 252], b"ustar\0"].concat(), "is a tar archive");
-        refuse(name, b"PAR1\x15\x04\xa0", "is binary");
-        refuse(name, b"A\0=\x001\0", "UTF-16 without a byte order mark");
+        assert_refused(name, b"PK\x03\x04\x14\0a.csv\nkey,value\n", "is a zip archive");
+        assert_refused(name, b"\xd0\xcf\x11\xe0\xa1\xb1\x1a\xe1", ".xls");
+        assert_refused(name, b"RAFTSNP\x01\xff", "is a backup");
+        assert_refused(name, b"\x28\xb5\x2f\xfd\x04", "zstd");
+        assert_refused(name, [&b"a.csv"[..], &[0; 252], b"ustar\0"].concat(), "is a tar archive");
+        assert_refused(name, b"PAR1\x15\x04\xa0", "is binary");
+        assert_refused(name, b"A\0=\x001\0", "UTF-16 without a byte order mark");
     }
-    refuse("a.toml", "a = \"C:\\temp\"\n", "is TOML or INI");
-    refuse("-", "# c\n[server]\nport=1\n", "is TOML or INI");
-    refuse("a.yml.gz", "- A=1\n", "is YAML");
-    refuse("-", "url: http://a/?b=c\n", "is YAML");
-    refuse("-", "<?xml version=\"1.0\"?>\n", "is XML");
+    assert_refused("a.toml", "a = \"C:\\temp\"\n", "is TOML or INI");
+    assert_refused("-", "# c\n[server]\nport=1\n", "is TOML or INI");
+    assert_refused("a.yml.gz", "- A=1\n", "is YAML");
+    assert_refused("-", "url: http://a/?b=c\n", "is YAML");
+    assert_refused("-", "<?xml version=\"1.0\"?>\n", "is XML");
 }
 
 #[test]
 fn an_object_gives_its_members() {
-    check("{\n  \"a\": \"x\\n\",\r\n  \"b\": 1.10, \"c\": true\n}\n", "a=x\n|b=1.10|c=true");
-    check("{\"header\":\"x\"}\n", "header=x");
-    refuse("-", r#"{"a":{"b":1}}"#, "the value of `a` is an object");
-    refuse("-", r#"{"a":"x","b":null}"#, "pair 2: the value of `b` is null");
-    refuse("-", r#"{"a":"x","a":"y"}"#, "pair 2: `a` has another value in pair 1");
-    refuse("-", r#"{"a":"x""#, "as a JSON object: EOF");
-    check(r#"{"version":"1","name":"x"}"#, "version=1|name=x");
-    check(r#"{"index":"home","pairs":"0"}"#, "index=home|pairs=0");
-    check("{\n \"key\": \"a\",\n \"name\": \"x\"\n}\n", "key=a|name=x");
-    refuse("-", "{\n \"key\": \"a\",\n \"value\": \"x\"\n}\n", "--format json");
-    refuse("-", r#"{"kee":"a","value":"x"}"#, "unknown field `kee`");
+    assert_pairs("{\n  \"a\": \"x\\n\",\r\n  \"b\": 1.10, \"c\": true\n}\n", "a=x\n|b=1.10|c=true");
+    assert_pairs("{\"header\":\"x\"}\n", "header=x");
+    assert_refused("-", r#"{"a":{"b":1}}"#, "the value of `a` is an object");
+    assert_refused("-", r#"{"a":"x","b":null}"#, "pair 2: the value of `b` is null");
+    assert_refused("-", r#"{"a":"x","a":"y"}"#, "pair 2: `a` has another value in pair 1");
+    assert_refused("-", r#"{"a":"x""#, "as a JSON object: EOF");
+    assert_pairs(r#"{"version":"1","name":"x"}"#, "version=1|name=x");
+    assert_pairs(r#"{"index":"home","pairs":"0"}"#, "index=home|pairs=0");
+    assert_pairs("{\n \"key\": \"a\",\n \"name\": \"x\"\n}\n", "key=a|name=x");
+    assert_refused("-", "{\n \"key\": \"a\",\n \"value\": \"x\"\n}\n", "--format json");
+    assert_refused("-", r#"{"kee":"a","value":"x"}"#, "unknown field `kee`");
 }
 
 #[test]
@@ -265,21 +265,21 @@ fn exports_of_etcd_and_consul_are_decoded() {
             r#"{{"header":{{"cluster_id":14841639068965178418,"revision":3}},"kvs":[{pair}]{end},"count":1}}"#
         )
     };
-    check(&etcd(r#","value":"eA==""#, ""), "a=x");
-    check(r#"{"header":{"revision":1}}"#, "");
-    check("[\n\t{\n\t\t\"key\": \"a\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"eA==\"\n\t}\n]\n", "a=x");
-    refuse("-", r#"{"header":{"revision":1},"count":5}"#, "it counts 5 pairs, and has 0");
-    refuse("-", r#"{"header":{"revision":"1"},"count":"5"}"#, "it counts 5 pairs, and has 0");
-    refuse("-", etcd("", r#","more":true"#), "--partial");
-    refuse("-", r#"[{"key":"a","value":"eA=="}]"#, "whether its value is base64");
+    assert_pairs(&etcd(r#","value":"eA==""#, ""), "a=x");
+    assert_pairs(r#"{"header":{"revision":1}}"#, "");
+    assert_pairs("[\n\t{\n\t\t\"key\": \"a\",\n\t\t\"flags\": 0,\n\t\t\"value\": \"eA==\"\n\t}\n]\n", "a=x");
+    assert_refused("-", r#"{"header":{"revision":1},"count":5}"#, "it counts 5 pairs, and has 0");
+    assert_refused("-", r#"{"header":{"revision":"1"},"count":"5"}"#, "it counts 5 pairs, and has 0");
+    assert_refused("-", etcd("", r#","more":true"#), "--partial");
+    assert_refused("-", r#"[{"key":"a","value":"eA=="}]"#, "whether its value is base64");
     for text in [etcd(r#","value":"","lease":7587"#, ""), r#"[{"key":"a","flags":42,"value":null}]"#.into()] {
-        refuse("-", &text, "--lossy");
+        assert_refused("-", &text, "--lossy");
         assert_eq!(read("-", text, &Options { lossy: true, ..Options::default() }).as_deref(), Ok("a="));
     }
 }
 
 /// etcd's document, and what `jq .kvs` and `jq -c '.kvs[]'` make of it.
-fn shapes(pairs: [&str; 2]) -> [String; 3] {
+fn export_shapes(pairs: [&str; 2]) -> [String; 3] {
     let list = pairs.join(",");
     [
         format!(r#"{{"header":{{"revision":3}},"kvs":[{list}],"count":2}}"#),
@@ -293,14 +293,14 @@ fn a_list_of_etcds_keys_blanks_no_value() {
     let (a, b) = (r#"{"key":"YQ==","mod_revision":2}"#, r#"{"key":"Yg==","mod_revision":3}"#);
     let full = r#"{"key":"Yg==","mod_revision":3,"value":"eA=="}"#;
     let lenient = Options { partial: true, lossy: true, ..Options::default() };
-    for text in shapes([a, b]) {
+    for text in export_shapes([a, b]) {
         assert!(read("-", &text, &lenient).unwrap_err().contains("--keys-only"), "{text}");
         assert_eq!(
             read("-", text, &Options { empty_values: true, ..lenient.clone() }).as_deref(),
             Ok("a=|b=")
         );
     }
-    for text in shapes([a, full]) {
+    for text in export_shapes([a, full]) {
         assert_eq!(read("-", text, &lenient).as_deref(), Ok("a=|b=x"));
     }
     assert!(may_have_only_keys(a.as_bytes()) && !may_have_only_keys(full.as_bytes()));
@@ -309,11 +309,11 @@ fn a_list_of_etcds_keys_blanks_no_value() {
 #[test]
 fn one_namespace_of_consul_is_read_and_several_are_not_merged() {
     let folder = r#"{"key":"a/","flags":0,"value":"","namespace":"team","partition":"eu"}"#;
-    let [_, list, _] = shapes([folder, &folder.replace("a/", "b/")]);
-    check(&list, "a/=|b/=");
-    let [_, list, lines] = shapes([folder, r#"{"key":"b","flags":0,"value":"eA=="}"#]);
+    let [_, list, _] = export_shapes([folder, &folder.replace("a/", "b/")]);
+    assert_pairs(&list, "a/=|b/=");
+    let [_, list, lines] = export_shapes([folder, r#"{"key":"b","flags":0,"value":"eA=="}"#]);
     for text in [list, lines] {
-        refuse("-", &text, "`default/default`, and the first pair in `eu/team`");
+        assert_refused("-", &text, "`default/default`, and the first pair in `eu/team`");
         let lenient = Options { partial: true, lossy: true, ..Options::default() };
         assert_eq!(read("-", text, &lenient).as_deref(), Ok("a/=|b=x"));
     }
@@ -323,7 +323,7 @@ fn one_namespace_of_consul_is_read_and_several_are_not_merged() {
 fn no_format_holds_more_than_one_pair_in_memory() {
     let long = "x".repeat(RECORD_BYTES_MAX + (1 << 20));
     for begins in ["key,value\na,\"", "A=\"", "{\"a\":\"", "{\"key\":\""] {
-        refuse("-", format!("{begins}{long}"), "longer than");
+        assert_refused("-", format!("{begins}{long}"), "longer than");
     }
-    refuse("-", format!("{{\"key\":\"a\",\"value\":\"\"}}\n{long}"), "line 2: is longer than");
+    assert_refused("-", format!("{{\"key\":\"a\",\"value\":\"\"}}\n{long}"), "line 2: is longer than");
 }
