@@ -156,13 +156,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_what_the_help_says() {
+    fn exit_codes_have_their_documented_numbers() {
         let codes = [Exit::Done, Exit::No, Exit::Usage, Exit::Unknown, Exit::NotDone, Exit::Storage];
         assert_eq!(codes.map(|exit| exit as u8), [0, 1, 2, 3, 4, 5]);
     }
 
     #[test]
-    fn errors_of_calls_get_the_hints_of_the_command() {
+    fn library_error_messages_get_their_command_line_hints() {
         let messages = include_str!("../../tests/snapshots/errors.txt");
         for (phrase, hint) in HINTS {
             let message = messages.lines().find(|message| message.contains(phrase)).expect(phrase);
@@ -171,7 +171,7 @@ mod tests {
     }
 
     #[test]
-    fn errors_of_calls_have_their_code() {
+    fn library_errors_map_to_the_exit_codes_unknown_and_not_done() {
         assert_eq!(Failure::from(raftmap::Error::SessionExpired).exit, Exit::Unknown);
         assert_eq!(Failure::from(raftmap::Error::NoLeader).exit, Exit::NotDone);
         assert_eq!(Failure::from(raftmap::Error::NoSpace).exit, Exit::NotDone);

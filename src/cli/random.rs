@@ -38,7 +38,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_stay_below_their_bound_and_reach_it() {
+    fn bounded_random_numbers_cover_their_range_and_stay_within() {
         let mut random = Random::branch(7, 1);
         let mut seen = [false; 5];
         for _ in 0..200 {
@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn branches_differ() {
+    fn random_streams_differ_by_seed_and_by_branch_number() {
         assert_ne!(Random::branch(1, 0).next(), Random::branch(1, 1).next());
         assert_ne!(Random::branch(1, 0).next(), Random::branch(2, 0).next());
     }

@@ -1,4 +1,4 @@
-//! What can be typed is understood, what cannot is refused in words, and the manual types what is understood.
+//! Parsing of the command line: the help, valid and invalid arguments, and the examples in the manual.
 
 use clap::Parser;
 
@@ -41,7 +41,7 @@ pub(crate) fn assert_snapshot(name: &str, text: &str) {
 }
 
 #[test]
-fn the_help_is_as_in_its_snapshots() {
+fn the_help_of_every_subcommand_matches_its_snapshot_file() {
     fn help(command: &mut clap::Command) -> String {
         let own = command.render_long_help().to_string();
         let below = command.get_subcommands_mut().filter(|command| command.get_name() != "help");
@@ -52,7 +52,7 @@ fn the_help_is_as_in_its_snapshots() {
     assert_snapshot("help/raftmap", &root.render_long_help().to_string());
     for command in root.get_subcommands_mut().filter(|command| command.get_name() != "help") {
         let name = format!("help/{}", command.get_name());
-        // The values of variables are those of whoever runs the test.
+        // The help shows the values of environment variables, which differ between machines.
         let lines = help(command)
             .lines()
             .map(|line| match line.split_once("[env: ") {
@@ -67,12 +67,12 @@ fn the_help_is_as_in_its_snapshots() {
 }
 
 #[test]
-fn the_command_tree_is_sound() {
+fn the_command_line_definition_passes_claps_consistency_checks() {
     Cli::command().debug_assert();
 }
 
 #[test]
-fn the_commands_of_the_help_are_understood() {
+fn sample_command_lines_of_every_subcommand_parse() {
     for line in [
         "raftmap serve --id 1 --dir d --listen 127.0.0.1:7001 --peers 1=127.0.0.1:7001,2=127.0.0.1:7002",
         "raftmap serve --id 1 --dir d --listen 127.0.0.1:7001 --max-raft-state never",
@@ -127,7 +127,7 @@ fn the_commands_of_the_help_are_understood() {
 }
 
 #[test]
-fn a_refused_argument_is_named_with_what_would_do() {
+fn a_usage_error_names_the_invalid_argument_and_the_valid_form() {
     let mut all = String::new();
     for (line, expected) in [
         ("raftmap put k --servers 127.0.0.1:1", "<VALUE>"),
@@ -168,7 +168,7 @@ fn a_refused_argument_is_named_with_what_would_do() {
     assert_snapshot("usage_errors", &all);
 }
 
-/// Every call of `raftmap` in the shell examples of a page, in words.
+/// The arguments of every call of `raftmap` in the shell examples of a page.
 fn raftmap_invocations(page: &str) -> Vec<Vec<String>> {
     let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
     let lines =
@@ -182,7 +182,7 @@ fn raftmap_invocations(page: &str) -> Vec<Vec<String>> {
         .collect()
 }
 
-/// A line of a shell as its commands: what is between `;`, `&&`, `|` and brackets, without redirections and
+/// Splits a shell line into the commands between `;`, `&&`, `|` and brackets, without redirections and
 /// comments.
 fn split_shell_line(line: &str) -> Vec<Vec<String>> {
     let (mut commands, mut word, mut quote, mut redirected) = (vec![Vec::new()], None::<String>, None, false);
@@ -211,7 +211,7 @@ fn split_shell_line(line: &str) -> Vec<Vec<String>> {
 }
 
 #[test]
-fn the_commands_of_the_manual_are_understood() {
+fn every_command_line_in_the_manual_parses() {
     let calls: Vec<_> = PAGES.iter().flat_map(|page| raftmap_invocations(page)).collect();
     assert!(calls.len() > 15, "{calls:?}");
     for call in calls {

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read() {
+    fn valid_durations_parse_to_milliseconds() {
         for (text, milliseconds) in [
             ("0s", 0),
             ("500ms", 500),
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_duration_is_refused_in_words() {
+    fn an_invalid_duration_is_refused_with_the_reason() {
         for (text, expected) in [
             ("5", "no unit: write 5ms, 5s or 5m"),
             ("s", "not a duration"),

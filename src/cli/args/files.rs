@@ -50,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gzip_is_unpacked_and_a_cut_one_is_an_error() {
+    fn gzip_input_is_decompressed_and_truncated_gzip_is_an_error() {
         let mut packed = Vec::new();
         flate2::read::GzEncoder::new(&b"one\n"[..], flate2::Compression::fast())
             .read_to_end(&mut packed)
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn text_that_says_so_is_read_from_utf_16() {
+    fn input_with_a_utf_16_byte_order_mark_is_converted_to_utf_8() {
         let sample = "{\"key\":\"größe €\"}\r\n";
         let read = |bytes: Vec<u8>| {
             let mut found = Vec::new();

@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_are_read() {
+    fn valid_sizes_parse_to_bytes() {
         assert_parses("0", 0);
         assert_parses("1000", 1_000);
         assert_parses("7B", 7);
@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_size_is_refused_in_words() {
+    fn an_invalid_size_is_refused_with_the_reason() {
         assert_refused("", "not a size");
         assert_refused("MiB", "not a size");
         assert_refused("-1", "KiB, MiB or GiB");
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_small_size_needs_a_unit_where_bytes_are_seldom_meant() {
+    fn a_size_below_the_threshold_is_refused_without_a_unit() {
         for text in ["2", "4096", " 4096 ", "1.5", "0", "0GiB", "0.1B"] {
             assert!(parse_with_unit_below::<65_536>(text).is_err(), "{text}");
         }
@@ -115,14 +115,14 @@ mod tests {
     }
 
     #[test]
-    fn never_is_no_bound() {
+    fn the_word_never_parses_as_no_size_limit() {
         assert_eq!(parse_or_never("never"), Ok(SizeLimit(None)));
         assert_eq!(parse_or_never("1KiB"), Ok(SizeLimit(Some(1_024))));
         assert!(parse_or_never("Never").is_err());
     }
 
     #[test]
-    fn sizes_are_shown_as_they_would_be_typed() {
+    fn sizes_are_formatted_in_the_syntax_of_the_command_line() {
         for (bytes, text) in
             [(0, "0B"), (1_023, "1023B"), (1_024, "1KiB"), (1_536, "1.5KiB"), (64 << 20, "64MiB")]
         {

@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn half_a_character_is_not_repaired() {
+    fn an_unpaired_surrogate_becomes_an_invalid_utf_8_byte() {
         let check = |bytes: &[u8], expected: &[u8]| {
             for piece in 1..=5 {
                 let mut found = Vec::new();

@@ -67,7 +67,7 @@ enum ExportItem {
     Line(Value, usize),
     /// A pair without the prefix.
     Skipped,
-    /// Keys that may be left out, in words.
+    /// A description of keys that may be left out.
     Lost(String),
 }
 

@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_change_that_has_begun_is_not_called_refused() {
+    fn an_unfinished_membership_change_exits_as_unknown_and_not_as_refused() {
         let exit = |error| to_failure(error).print(Style::Human) as u8;
         assert_eq!(
             [MemberError::Unfinished { waits_for: "it".into() }, MemberError::LastVoter].map(exit),
@@ -280,7 +280,7 @@ mod tests {
     }
 
     #[test]
-    fn how_much_may_fail_is_said_in_words() {
+    fn the_tolerance_text_says_how_many_voters_may_fail() {
         let check = |tolerates, voters, message| {
             assert_eq!(tolerance_text(&members(tolerates, &vec![MemberRole::Voter; voters])), message);
         };
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_id_is_shown_and_a_member_that_the_leader_does_not_hear_is_marked() {
+    fn the_member_list_shows_the_cluster_id_and_marks_unreachable_members() {
         let (mut members, id) = (members(Some(0), &[MemberRole::Voter; 4]), ClusterUuid::from_bytes([1; 16]));
         members.members[3].heard_ms = Some(50);
         let (list, object) = (members_table(&members, Some(id)), members_json(&members, Some(id)));
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn each_member_has_a_row_and_what_is_under_way_a_line() {
+    fn the_member_list_has_a_row_per_member_and_a_line_for_a_pending_change() {
         let mut members = members(Some(0), &[MemberRole::Voter, MemberRole::Voter, MemberRole::Joining]);
         members.waits_for = Some("node 3: 812 MiB to come".into());
         crate::cli::tests::assert_snapshot("member_list", &members_table(&members, None));

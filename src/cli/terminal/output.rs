@@ -255,14 +255,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bytes_that_are_no_text_are_given_as_base64() {
+    fn a_value_that_is_not_utf_8_is_printed_as_base64_in_json() {
         let mut object = object_with_key(b"color");
         insert_bytes(&mut object, "value", &[0xff, 0x00, b'a']);
         assert_eq!(Value::from(object).to_string(), r#"{"key":"color","value_base64":"/wBh"}"#);
     }
 
     #[test]
-    fn what_would_break_a_line_is_escaped() {
+    fn control_characters_and_invalid_utf_8_are_escaped() {
         assert_eq!(escape("grün".as_bytes()), "grün");
         assert_eq!(escape(b"a\tb\nc\\d\x1b[1m"), "a\\tb\\nc\\\\d\\x1b[1m");
         assert_eq!(escape(b"\xff\xfeok\0"), "\\xff\\xfeok\\x00");
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn columns_are_aligned() {
+    fn table_columns_are_padded_to_their_widest_cell() {
         let rows =
             vec![vec!["1".into(), "leader".into(), "1200".into()], vec!["2".into(), "-".into(), "7".into()]];
         let expected = "id  role    last\n1   leader  1200\n2   -          7";

@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_system_tells_what_is_ignored() {
+    fn the_mask_of_ignored_signals_is_parsed_from_proc_status() {
         assert_eq!(
             ignored_signal_mask("Name:\tx\nSigBlk:\t0000000000000000\nSigIgn:\t0000000000001001\n"),
             Some(0x1001)

@@ -192,7 +192,7 @@ mod tests {
 
     use super::*;
 
-    /// Takes a write only when it is let.
+    /// Blocks each write until it gets a permit.
     struct GatedWriter {
         permits: mpsc::Receiver<()>,
         written: mpsc::Sender<String>,
@@ -216,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_reads_is_dropped_and_counted() {
+    fn lines_are_dropped_and_counted_while_stderr_is_blocked() {
         static STUCK: Queue = Queue::new();
         let (go, permits) = mpsc::channel();
         let (written, lines) = mpsc::channel();

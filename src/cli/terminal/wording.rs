@@ -54,7 +54,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn options_become_flags() {
+    fn option_names_in_library_messages_are_translated_to_flags() {
         assert!(translate_to_flags(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
         for (library, command) in PHRASES {
             assert_eq!(translate_to_flags(library), *command);

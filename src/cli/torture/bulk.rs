@@ -252,7 +252,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_holds_its_last_write_or_a_doubtful_one() {
+    fn a_bulk_read_must_return_the_last_write_or_a_write_with_unknown_outcome() {
         let mut model = ExpectedValues::new(10..13);
         model.record_write(10, Some(5));
         model.record_write(11, None);

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn each_lie_is_found() {
+    fn each_planted_inconsistency_in_the_observations_is_detected() {
         assert_eq!(consistent_observations().check(), Ok(()));
         let check = |message: &str, corrupt: fn(&mut Observations)| {
             let mut observations = consistent_observations();

@@ -50,7 +50,7 @@ pub(crate) fn excess_in_memory(counters: &BTreeMap<String, u64>) -> Option<(u64,
     (held > bound).then_some((held, bound))
 }
 
-/// The counters of the nodes that the report has: each with its name in JSON, and its words.
+/// The counters of the nodes that the report has: each with its name in JSON, and its label in the text.
 const COUNTERS: [(&str, &str, &str); 5] = [
     ("map_tables_written", "written_min", "written"),
     ("map_table_merges", "merges_min", "merges"),
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn memories_differ_and_at_most_one_is_roomy() {
+    fn drawn_node_memories_differ_and_at_most_one_holds_the_whole_map() {
         let mut with_roomy = 0;
         for seed in 0..100 {
             let mut memories = NodeMemories::new(seed, &[1, 2, 3]);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_may_hold_half_of_its_memory() {
+    fn a_map_above_half_of_a_nodes_memory_is_reported_as_excess() {
         let excess = |counters: &[(&str, u64)]| {
             let all = counters.iter().chain(&[("node_memory_bytes_now", 16), ("map_used_bytes_now", 12)]);
             excess_in_memory(&all.map(|(name, count)| (name.to_string(), *count)).collect())
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_go_on_across_restarts() {
+    fn table_counters_accumulate_across_node_restarts() {
         let mut used = TableStats::default();
         for (id, process, count, sum) in [(1, 7, 3, 3), (1, 7, 5, 5), (2, 8, 1, 6), (1, 9, 6, 12)] {
             used.add(id, Some(process), [count; 5]);

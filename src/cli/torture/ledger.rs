@@ -129,7 +129,7 @@ mod tests {
     use crate::cli::torture::clients::{Client, SharedState};
 
     #[tokio::test]
-    async fn a_line_is_in_the_file_when_it_is_called_synced() {
+    async fn a_ledger_line_is_in_the_file_when_its_sync_returns() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("history.jsonl");
         let (ledger, thread) = Ledger::create(&path).expect("a ledger");
@@ -142,8 +142,7 @@ mod tests {
         assert!(Ledger::create(&path).is_err(), "an older run's ledger is not written over");
     }
 
-    /// What its first two lines, and its thread, say of a device that takes no line, or takes it and cannot
-    /// sync it.
+    /// Asserts that two appends and the writer thread all fail, on a device that refuses writes or syncs.
     async fn assert_write_fails(device: &str) {
         let file = OpenOptions::new().append(true).open(device).expect("a device");
         let (sender, receiver) = mpsc::channel(8);
@@ -157,7 +156,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_device_takes_lines_without_a_sync_until_it_is_full() {
+    async fn a_ledger_on_a_device_skips_the_sync_and_fails_if_the_device_is_full() {
         for (device, takes) in [("/dev/null", true), ("/dev/full", false)] {
             let file = OpenOptions::new().append(true).open(device).expect("a device");
             let (ledger, thread) = Ledger::in_file(file).expect("a ledger");
@@ -168,20 +167,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_ledger_that_cannot_be_written_says_so() {
+    async fn a_failed_ledger_write_returns_an_error() {
         assert_write_fails("/dev/full").await;
     }
 
     /// Linux refuses to sync this device, which takes every write.
     #[tokio::test]
-    async fn a_line_that_cannot_be_synced_is_not_called_synced() {
+    async fn a_failed_ledger_sync_returns_an_error() {
         assert_write_fails("/dev/null").await;
     }
 
-    /// A server that listens and a disk that takes its time: nothing reaches the one before the other is
-    /// done.
+    /// The test delays the sync. No datagram may reach the server before the sync is done.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_write_is_sent_only_once_its_line_is_synced() {
+    async fn a_client_sends_a_write_only_after_its_ledger_line_is_synced() {
         let server = std::net::UdpSocket::bind("127.0.0.1:0").expect("a socket");
         let (sender, mut receiver) = mpsc::channel(8);
         let address = server.local_addr().expect("bound");
@@ -198,10 +196,10 @@ mod tests {
         server.set_read_timeout(Some(Duration::from_millis(300))).expect("set");
         assert!(server.recv(&mut datagram).is_err(), "sent before its line is synced: {}", entry.line);
         if let Some(synced) = entry.synced {
-            synced.send(()).expect("somebody waits");
+            synced.send(()).expect("the client waits for the sync");
         }
         server.set_read_timeout(Some(Duration::from_secs(60))).expect("set");
-        assert!(server.recv(&mut datagram).is_ok(), "and then it is");
+        assert!(server.recv(&mut datagram).is_ok(), "not sent after the sync");
         working.abort();
     }
 }

@@ -276,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn minutes_may_be_parts_of_one() {
+    fn the_minutes_flag_accepts_fractions_and_refuses_values_out_of_range() {
         assert_eq!(parse_minutes("0.25"), Ok(Duration::from_secs(15)));
         assert_eq!(parse_minutes("30"), Ok(Duration::from_secs(1_800)));
         for text in ["0", "-1", "NaN", "inf", "x", "", "10081"] {

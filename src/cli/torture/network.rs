@@ -172,7 +172,7 @@ mod tests {
     use std::path::Path;
     use std::time::Duration;
 
-    /// Whether some of many datagrams through one relay meet that fault.
+    /// Whether this fault affects any of many datagrams that pass through one relay.
     async fn is_any_datagram_affected(variant: FaultVariant, conditions: Weather) -> bool {
         const SENT: u64 = 200;
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_fault_of_links_is_met_by_datagrams_or_not_at_all() {
+    async fn a_network_fault_counts_only_if_datagrams_were_affected() {
         let calm = Weather::default();
         let (lossy, doubling) =
             (Weather { lost_per_mille: 300, ..calm }, Weather { doubled_per_mille: 300, ..calm });
@@ -208,11 +208,14 @@ mod tests {
             assert!(is_any_datagram_affected(variant, conditions).await, "{variant:?}");
             assert!(!is_any_datagram_affected(variant, calm).await, "{variant:?}");
         }
-        assert!(!is_any_datagram_affected(FaultVariant::Storm, lossy).await, "all of it");
+        assert!(
+            !is_any_datagram_affected(FaultVariant::Storm, lossy).await,
+            "a storm needs loss, duplication and reordering"
+        );
     }
 
     #[tokio::test]
-    async fn a_cut_way_is_cut_on_both_relays_that_carry_it() {
+    async fn a_one_way_cut_applies_on_the_relays_of_both_nodes() {
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
         let mut network = Network::between(&mut nodes, 1).await.expect("relays");
         let homes = nodes.addresses();
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn whoever_takes_a_cut_nodes_place_is_cut_off_as_well() {
+    async fn the_replacement_of_a_partitioned_node_inherits_its_cut_links() {
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
         let mut network = Network::between(&mut nodes, 1).await.expect("relays");
         let before = network.addresses(&nodes);

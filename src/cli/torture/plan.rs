@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_says_it_all() {
+    fn the_same_seed_gives_the_same_fault_plan() {
         let cycles = |seed| {
             let mut plan = plan(seed, 3);
             (0..20).map(|_| plan.cycle(LONG)).collect::<Vec<_>>()
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn every_slip_comes_in_its_turn_and_changes_no_other_fault() {
+    fn operator_mistakes_each_occur_once_per_round_and_change_no_other_fault() {
         let all = BTreeSet::from(OperatorMistake::ALL);
         let (mut without, mut seen) = (plan(5, 3), BTreeSet::new());
         let mut with =
@@ -365,10 +365,9 @@ mod tests {
         }
     }
 
-    /// A test of the whole command takes away what all nodes have while they are down, and needs a seed for
-    /// that.
+    /// An end-to-end test deletes all data directories while the nodes are down, and relies on this seed.
     #[test]
-    fn a_seed_is_known_that_kills_all_for_long_and_early() {
+    fn the_seed_of_the_data_loss_test_kills_all_nodes_early_and_for_over_a_second() {
         let mut plan = FaultPlan::new(923, vec![1, 2, 3], &[FaultKind::Kill].into());
         let (planned_faults, _) = plan.cycle(Duration::from_secs(15));
         assert_eq!(planned_faults[1].variant, FaultVariant::KillAll, "{planned_faults:?}");
@@ -379,10 +378,10 @@ mod tests {
         );
     }
 
-    /// Others look at what became of the leader: stopped, and later killed, with nothing before that deposes
-    /// it; and at five nodes in a ring, and then under faults that leave them time for their clients.
+    /// End-to-end tests rely on these seeds. One pauses the leader and later kills it, and no earlier fault deposes it. The other
+    /// puts five nodes in a ring, and its later faults leave time to serve the clients.
     #[test]
-    fn seeds_are_known_for_leaders_and_for_five() {
+    fn the_seeds_of_the_leader_and_five_node_tests_give_their_expected_faults() {
         let short = Duration::from_secs(12);
         let (planned_faults, _) = plan(9623, 3).cycle(short);
         let first: Vec<FaultVariant> = planned_faults.iter().take(4).map(|fault| fault.variant).collect();
@@ -412,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn every_sort_comes_and_only_what_was_asked_for() {
+    fn a_plan_has_every_variant_of_the_requested_fault_kinds_and_no_other() {
         let mut plan = plan(1, 5);
         let seen: BTreeSet<FaultVariant> =
             (0..8).flat_map(|_| plan.cycle(LONG).0).map(|fault| fault.variant).collect();
@@ -423,9 +422,9 @@ mod tests {
         assert!((0..20).flat_map(|_| three.cycle(LONG).0).all(|fault| fault.variant != FaultVariant::Ring));
     }
 
-    /// What the report asks for before it calls a sort missing, half an hour has.
+    /// The report fails a run for a missing variant only after [`FAULTS_PER_VARIANT_MIN`] faults per variant.
     #[test]
-    fn half_an_hour_has_every_sort_often_enough() {
+    fn a_half_hour_plan_has_every_fault_variant_as_often_as_the_report_requires() {
         for (seed, nodes) in (0..20).flat_map(|seed| [(seed, 3), (seed, 5)]) {
             let (mut plan, mut left) = (plan(seed, nodes), LONG);
             let (mut planned_faults, mut seen) = (0, BTreeMap::new());
@@ -448,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn acts_stay_within_their_cycle_and_those_of_a_kind_do_not_meet() {
+    fn faults_end_within_their_cycle_and_faults_of_one_kind_never_overlap() {
         for seed in 0..100 {
             let (planned_faults, length) = plan(seed, 5).cycle(LONG);
             assert!(length >= CYCLE_LENGTHS.0 && length <= CYCLE_LENGTHS.1);
@@ -467,7 +466,7 @@ mod tests {
     }
 
     #[test]
-    fn kills_in_turn_keep_their_interval_through_all_cycles() {
+    fn periodic_kills_keep_their_interval_across_cycles() {
         let every = Duration::from_secs(7);
         for seed in 0..50 {
             let mut plan = FaultPlan::periodic_kills(seed, vec![1, 2, 3], every);
@@ -491,22 +490,26 @@ mod tests {
                 begun += length;
             }
             assert!(times.iter().zip(1..).all(|(at, number)| *at == every * number), "{times:?}");
-            assert_eq!((times.len(), others.len()), (257, 3), "and every node has its turn");
+            assert_eq!((times.len(), others.len()), (257, 3), "every node is killed at some time");
         }
     }
 
     #[test]
-    fn kills_in_turn_are_bounded_in_number_and_length() {
+    fn periodic_kills_are_bounded_in_number_and_downtime() {
         let (planned_faults, _) = FaultPlan::periodic_kills(1, vec![1], Duration::from_nanos(1)).cycle(LONG);
         assert!(planned_faults.len() <= 800, "{}", planned_faults.len());
         let (planned_faults, length) =
             FaultPlan::periodic_kills(1, vec![1], Duration::from_secs(15)).cycle(CYCLE_LENGTHS.0);
-        assert_eq!((planned_faults.len(), length), (1, CYCLE_LENGTHS.0), "a rest has no cycle of its own");
+        assert_eq!(
+            (planned_faults.len(), length),
+            (1, CYCLE_LENGTHS.0),
+            "a short remainder gets no cycle of its own"
+        );
         assert!(planned_faults[0].duration <= DOWNTIME_MAX);
     }
 
     #[test]
-    fn victims_are_whom_the_name_says() {
+    fn each_fault_variant_picks_the_expected_victims() {
         for (variant, victims) in [
             (FaultVariant::KillOne, vec![1]),
             (FaultVariant::KillLeader, vec![4]),
@@ -527,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn cuts_are_what_the_name_says() {
+    fn each_partition_variant_cuts_the_expected_links() {
         let cuts = |variant, nodes| fault(variant, nodes).cuts(Some(2)).into_iter().collect::<Vec<_>>();
         assert_eq!(cuts(FaultVariant::Isolate, 3), [(1, 2), (1, 3), (2, 1), (3, 1)]);
         assert_eq!(cuts(FaultVariant::IsolateLeader, 3), [(1, 2), (2, 1), (2, 3), (3, 2)]);
@@ -542,7 +545,7 @@ mod tests {
     }
 
     #[test]
-    fn weather_is_bad_where_it_is_the_fault_and_only_there() {
+    fn only_link_degrading_faults_set_delay_loss_or_duplication() {
         let mut plan = plan(3, 3);
         for fault in (0..20).flat_map(|_| plan.cycle(LONG).0) {
             let bad = [

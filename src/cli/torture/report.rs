@@ -358,7 +358,7 @@ mod tests {
 
     use super::*;
 
-    /// A run that is well.
+    /// A run that passes.
     fn passing_report() -> Report {
         let fired =
             [FaultVariant::KillLeader, FaultVariant::StopOne, FaultVariant::Storm, FaultVariant::FullOne]
@@ -386,7 +386,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_that_is_well_passes() {
+    fn a_complete_run_without_findings_passes() {
         let report = passing_report();
         assert!(report.passed(), "{report}");
         let json = report.json();
@@ -398,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_does_not_pass() {
+    fn a_run_with_any_finding_or_problem_fails() {
         assert_fails(|report| _ = report.stats.found.insert("lost", 1), "1 lost");
         assert_fails(|report| _ = report.stats.found.insert("torn read", 2), "2 other findings");
         assert_fails(|report| report.stats.add_problem("replicas differ".into()), "replicas differ");
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn what_proves_nothing_does_not_pass() {
+    fn a_run_with_too_few_faults_or_checks_fails_as_inconclusive() {
         for (variant, kind) in [
             (FaultVariant::KillLeader, "kill"),
             (FaultVariant::StopOne, "stop"),
@@ -424,7 +424,7 @@ mod tests {
     }
 
     #[test]
-    fn a_large_run_needs_tables_and_a_repair() {
+    fn a_run_with_a_large_map_fails_without_written_tables_or_a_repaired_damage() {
         assert_fails(|report| report.is_large = true, "no node wrote a table");
         let mut large = Report { is_large: true, ..passing_report() };
         large.stats.tables.add(1, None, [1; 5]);
@@ -439,7 +439,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sort_that_never_took_hold_is_missing_in_a_long_run() {
+    fn a_long_run_fails_if_a_fault_variant_never_took_effect() {
         let all = FaultVariant::of(&passing_report().fault_kinds, 3);
         for missing in &all {
             let fired =
@@ -452,12 +452,16 @@ mod tests {
             assert!(short.passed(), "{missing} was not to be expected yet");
             assert_eq!(short.json()["never_fired"], json!([missing.to_string()]));
         }
-        assert_eq!(passing_report().json()["kills"]["all"], 0, "told as well");
-        assert_eq!(passing_report().json()["partitions"]["ring"], Value::Null, "three make no ring");
+        assert_eq!(passing_report().json()["kills"]["all"], 0, "a count of zero is reported too");
+        assert_eq!(
+            passing_report().json()["partitions"]["ring"],
+            Value::Null,
+            "three nodes have no ring partition"
+        );
     }
 
     #[test]
-    fn slips_that_never_took_hold_are_missed() {
+    fn a_run_fails_if_a_due_operator_mistake_never_took_effect() {
         let with = |report: &mut Report, count| {
             report.fault_kinds.insert(FaultKind::Operator);
             report.stats.fired.insert(FaultVariant::Operator(OperatorMistake::Unmounted), count);
@@ -476,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_the_whole_ledger_does_not_pass() {
+    fn a_run_fails_if_the_check_of_the_whole_ledger_fails() {
         let verdict = Verdict { operations: 1_010, ..Verdict::default() };
         let mut fine = passing_report();
         fine.stats.record_ledger_verdict(&verdict);
@@ -496,7 +500,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_is_named_where_it_was_kept() {
+    fn the_report_gives_the_ledgers_path_only_if_the_file_was_kept() {
         let mut report = passing_report();
         assert!(report.json()["history"].is_null() && !report.to_string().contains("the ledger is"));
         report.history = Some("h.jsonl".into());

@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_long_ledger_is_checked_cycle_by_cycle() {
+    fn a_stale_read_is_found_whether_the_ledger_is_checked_whole_or_by_cycle() {
         let dir = tempfile::tempdir().expect("temporary directory");
         for at_once in [true, false] {
             let fine = check(&ledger(dir.path(), 9, 0), at_once).expect("a ledger");

@@ -74,7 +74,7 @@ mod tests {
     use crate::cli::args::size;
 
     #[test]
-    fn bounds_are_of_what_the_nodes_are_told() {
+    fn the_bound_constants_equal_the_serve_flags_that_the_nodes_get() {
         let argument_bytes = |name: &str| {
             let at = SERVE_ARGS.iter().position(|argument| *argument == name).expect(name);
             size::parse(SERVE_ARGS[at + 1]).expect(name)
@@ -91,7 +91,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_of_many_times_its_bound_is_not_within_bounds() {
+    fn the_disk_and_log_bounds_are_small_multiples_of_the_log_limit() {
         let usual = disk_max(512 << 10);
         assert!((1 << 20..4 << 20).contains(&usual), "{usual}");
         assert!(usual < 20 * MAX_RAFT_STATE && LOG_MAX < 3 * MAX_RAFT_STATE);

@@ -243,14 +243,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_ledger_shows_once_more_counts_once() {
+    fn a_finding_of_both_a_cycle_and_the_ledger_check_counts_once() {
         let mut stats = RunStats { acknowledged_writes: 7, audited: 3, ..RunStats::default() };
         stats.record_verdict(&lost(1));
         stats.record_verdict(&lost(1));
         stats.record_ledger_verdict(&lost(2));
-        assert_eq!(stats.findings_of_kind("lost"), 2, "found before");
+        assert_eq!(stats.findings_of_kind("lost"), 2, "the cycles found both already");
         stats.record_ledger_verdict(&lost(3));
-        assert_eq!(stats.findings_of_kind("lost"), 3, "one besides");
+        assert_eq!(stats.findings_of_kind("lost"), 3, "one more finding");
         assert!(
             stats.failure_messages().iter().all(|message| message.contains("lost: ")),
             "{:?}",
@@ -259,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ledger_has_every_operation_and_no_other() {
+    fn a_ledger_with_too_few_or_too_many_operations_is_a_problem() {
         for (held, message) in
             [(9, "holds 9 operations, 10 were done"), (10, ""), (11, "holds 11 operations")]
         {
@@ -280,11 +280,11 @@ mod tests {
     }
 
     #[test]
-    fn failover_runs_to_the_next_acknowledged_write() {
+    fn failover_time_is_measured_from_the_kill_to_the_next_acknowledged_write() {
         let mut history = History::default();
         history.key(b"k");
         for write in [
-            put(90, acked(101, 1)),  // may have been the dead leader's last word
+            put(90, acked(101, 1)),  // may have been the killed leader's last response
             put(101, acked(140, 2)), // sent before it was gone
             put(103, Outcome::Unknown),
             put(104, acked(510, 3)),
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn what_several_checkers_find_is_one_finding() {
+    fn a_finding_of_several_checkers_counts_once() {
         let mut verdict = lost(2);
         verdict.witness.note(Found::Lost, || "1".into());
         let mut stats = RunStats::default();
@@ -315,7 +315,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_is_held_against_its_bound() {
+    fn peak_usage_keeps_the_maximum_and_flags_samples_above_the_bound() {
         let mut most = PeakUsage::default();
         assert!(
             most.record_and_is_within(10, 10)
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_bounded() {
+    fn the_number_of_kept_problem_messages_is_capped() {
         let mut stats = RunStats::default();
         (0..1_000).for_each(|number| stats.add_problem(number.to_string()));
         assert_eq!(stats.problems.len(), PROBLEMS_MAX);

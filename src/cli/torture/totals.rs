@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_add_up_in_the_file_and_go_on_with_the_next_seed() {
+    fn the_tally_file_sums_up_runs_and_gives_the_next_seed() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("tally.json");
         assert_eq!(Totals::load(&path).expect("none yet").next_seed(), None);
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_no_tally_is_left_alone() {
+    fn an_invalid_tally_file_is_refused_and_left_unchanged() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let path = dir.path().join("notes.txt");
         std::fs::write(&path, "mine").expect("written");
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn failures_are_named_up_to_a_number() {
+    fn the_tally_file_lists_a_bounded_number_of_failed_runs() {
         let mut totals = Totals::default();
         (0..1_000).for_each(|seed| totals.add(&Report { complete: false, ..report(seed) }));
         assert_eq!((totals.runs, totals.passed, totals.not_passed.len()), (1_000, 0, FAILED_RUNS_LISTED_MAX));

@@ -44,7 +44,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_time_is_below_its_bucket_and_not_below_the_one_before() {
+    fn each_latency_is_counted_in_the_next_power_of_two_bucket() {
         assert_eq!(Histogram::of(&[]).0, []);
         assert_eq!(
             Histogram::of(&[0, 5, 7, 8, 33]).0,
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn the_longest_bar_is_as_wide_as_any() {
+    fn histogram_bars_are_scaled_to_the_fullest_bucket() {
         let message = Histogram::of(&[100, 100, 200]).to_text();
         assert_eq!(
             message,

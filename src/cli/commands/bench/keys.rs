@@ -55,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn clients_share_one_sequence_that_ends() {
+    fn sequential_key_choosers_share_one_counter_and_stop_after_the_last_key() {
         let (one, mut random) = (KeyChooser::new(KeyOrder::Sequential, 3), Random::new(1));
         let other = one.clone();
         let drawn = [&one, &other, &one, &other, &one].map(|numbers| numbers.next(&mut random));
@@ -63,7 +63,7 @@ mod tests {
     }
 
     #[test]
-    fn the_most_popular_zipfian_key_has_its_share() {
+    fn the_most_popular_zipfian_key_gets_its_theoretical_share_of_draws() {
         let (numbers, mut random) = (KeyChooser::new(KeyOrder::Zipfian, 1_000), Random::new(1));
         let mut hits = [0; 1_000];
         (0..20_000).for_each(|_| hits[numbers.next(&mut random).unwrap() as usize] += 1);

@@ -436,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_written_as_they_are_known() {
+    fn benchmark_keys_are_zero_padded_to_twelve_digits() {
         let mut key = Vec::new();
         for number in [0, 7, 99_999, 123_456_789_012] {
             format_key(&mut key, number);
@@ -445,7 +445,7 @@ mod tests {
     }
 
     #[test]
-    fn percentiles_are_taken_from_the_sorted_times() {
+    fn percentiles_are_taken_from_the_sorted_latencies() {
         let times: Vec<u32> = (1..=1_000).collect();
         assert_eq!([500, 990, 1_000].map(|mille| quantile(&times, mille)), [500, 990, 1_000]);
         assert_eq!(quantile(&[], 990), 0);
@@ -453,14 +453,14 @@ mod tests {
     }
 
     #[test]
-    fn more_than_one_in_a_hundred_is_too_many() {
+    fn a_benchmark_fails_above_one_percent_of_errors() {
         assert!(!summary(99, 1).too_many_errors());
         assert!(summary(98, 2).too_many_errors());
         assert!(summary(0, 0).too_many_errors());
     }
 
     #[test]
-    fn the_json_has_what_was_promised() {
+    fn the_benchmark_json_has_its_documented_fields() {
         let json = summary(1_000, 0).json();
         for name in ["op", "clients", "value_bytes", "ops_per_s", "p50_us", "p99_us", "max_us", "errors"] {
             assert!(json.get(name).is_some(), "{name}");
@@ -469,7 +469,7 @@ mod tests {
     }
 
     #[test]
-    fn tallies_are_put_together() {
+    fn merging_measurements_adds_latencies_and_errors_and_drops_duplicate_messages() {
         let mut measurements = Measurements::default();
         measurements.record_error(Error::NoLeader);
         let mut other = Measurements { microseconds: vec![5, 6], ..Measurements::default() };

@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_mean_is_of_what_came_between_two_looks() {
+    fn stage_latencies_are_means_over_the_writes_between_two_samples() {
         let counter_sums = |factor: u64| {
             let mut counter_sums = CounterSums::default();
             let named = |name: &str, count| BTreeMap::from([(name.to_owned(), count)]);

@@ -126,13 +126,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_gap_of_a_restore_is_not_to_be_written() {
+    fn max_advance_is_not_advised_for_an_index_gap_as_large_as_a_restore_leaves() {
         assert!(advice_for_gap(2_000_000).contains("--max-advance 2000000"));
         assert!(!advice_for_gap((1 << 32) + 415).contains("--max-advance"));
     }
 
     #[test]
-    fn only_keys_of_the_form_of_inserted_ones_have_a_version() {
+    fn a_version_is_parsed_only_from_keys_in_the_format_that_insert_generates() {
         assert_eq!(version_in_key(b"jobs/00000000000001af002"), Some(0x1af));
         assert_eq!(version_in_key(b"\xff0000000100000007000"), Some((1 << 32) + 7));
         for key in [

@@ -163,7 +163,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_name_cannot_pass_for_the_parent() {
+    fn the_parent_pid_is_parsed_correctly_if_the_process_name_has_parentheses() {
         assert_eq!(parent_pid_in_stat("7 (sh) S 5 7 7 0"), Some(5));
         assert_eq!(parent_pid_in_stat("7 (a) S 1 (b) R 6 7"), Some(6));
         assert_eq!(parent_pid_in_stat(""), None);

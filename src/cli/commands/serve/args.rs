@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn arguments_become_the_configuration() {
+    fn serve_flags_are_copied_into_the_node_configuration() {
         let config = config(
             "--peers 1=127.0.0.1:7001,2=127.0.0.1:7002 --max-raft-state 1KiB --heartbeat 20ms --election-min 100ms \
              --election-max 200ms --limit-key 1KiB --limit-value 512KiB --session-ttl 10m",
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn an_existing_directory_starts_with_the_small_limits_of_its_bootstrap() {
+    fn a_small_limit_without_a_unit_is_refused_only_for_a_new_data_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         let limits =
             [parse_u32_size::<16>("12").expect("a size"), parse_u32_size::<16>("12B").expect("a size")];
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flag_has_its_variable() {
+    fn every_serve_flag_has_an_environment_variable() {
         for arg in
             <TestCli as clap::CommandFactory>::command().get_arguments().filter(|arg| !arg.is_hide_set())
         {
@@ -371,7 +371,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_said_has_the_library_s_default() {
+    fn omitted_serve_flags_take_the_defaults_of_the_library() {
         let (parsed, default) =
             (config("").expect("sound"), NodeConfig::new(1, "d", ([127, 0, 0, 1], 7001).into()));
         assert_eq!(
@@ -382,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_that_does_not_fit_is_refused_with_both_numbers() {
+    fn an_invalid_serve_configuration_is_refused_with_the_value_and_its_limit() {
         for (more, expected) in [
             ("--max-raft-state 999", "999 bytes is below the minimum, 1000"),
             ("--election-min 100ms", "100ms is below four heartbeats, 200ms"),

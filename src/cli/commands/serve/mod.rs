@@ -246,7 +246,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_certificate_is_looked_at_for_ever_and_what_is_wrong_with_it_told_once() {
+    async fn certificate_reloads_go_on_after_errors_and_a_repeated_error_is_reported_once() {
         let (reloads, reported) = (Cell::new(0), RefCell::new(Vec::new()));
         let reload = async || {
             reloads.set(reloads.get() + 1);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn no_majority_is_missed_while_the_node_is_being_filled() {
+    async fn the_readiness_wait_is_retried_while_the_node_is_catching_up() {
         let asked = Cell::new(0);
         let unanswered = async || {
             asked.set(asked.get() + 1);
@@ -279,11 +279,11 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_node_that_is_stopping_is_not_asked_on_and_on() {
+    async fn the_readiness_of_a_stopping_node_is_not_polled_in_a_busy_loop() {
         let asked = Cell::new(0);
         let stopping = async || {
             asked.set(asked.get() + 1);
-            assert!(asked.get() < 100, "it is asked without a pause");
+            assert!(asked.get() < 100, "readiness is polled without a pause");
             Err(raftmap::Error::Stopped)
         };
         assert!(tokio::time::timeout(READY_RETRY_DELAY / 10, report_when_ready(1, stopping)).await.is_err());

@@ -66,7 +66,10 @@ async fn query_address(server: Address, address: SocketAddr, cluster: ClusterArg
     let report = match admin::report(address, &cluster.options(), cluster.timeout).await {
         Ok(report) => report,
         Err(error) => {
-            return Row { address: address.into(), ..Row::silent(server, server_error_text(address, &error)) };
+            return Row {
+                address: address.into(),
+                ..Row::silent(server, server_error_text(address, &error))
+            };
         }
     };
     let info = report.cluster_info.clone();

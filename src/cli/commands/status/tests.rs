@@ -48,14 +48,14 @@ fn rows() -> Vec<Row> {
 }
 
 #[test]
-fn the_leader_is_that_of_the_latest_term() {
+fn of_two_reported_leaders_status_picks_the_higher_term() {
     let rows = rows();
     assert_eq!(leader(answered(&rows)).map(|node| node.id), Some(NodeId(1)));
     assert_eq!(leader([&node(2, "follower", 9, 1)]), None);
 }
 
 #[test]
-fn tolerates_comes_from_the_leader_of_the_highest_term() {
+fn the_failure_tolerance_comes_from_the_leader_of_the_highest_term() {
     let mut rows = rows();
     for (row, (term, tolerates)) in rows.iter_mut().zip([(5, 0), (4, 1)]) {
         row.answer = Ok(node(term, "leader", term, 9));
@@ -66,12 +66,12 @@ fn tolerates_comes_from_the_leader_of_the_highest_term() {
 }
 
 #[test]
-fn a_row_for_each_server_also_for_one_that_is_silent() {
+fn the_status_table_has_a_row_for_each_server_even_if_unreachable() {
     crate::cli::tests::assert_snapshot("status", &table(&rows()));
 }
 
 #[test]
-fn only_members_with_tables_are_in_the_second_table() {
+fn the_table_statistics_of_status_list_only_members_with_tables_on_disk() {
     let mut rows = rows();
     let counters = [
         ("node_memory_bytes_now", 256 << 20),
@@ -106,14 +106,14 @@ fn only_members_with_tables_are_in_the_second_table() {
 }
 
 #[test]
-fn a_leader_that_is_syncing_has_no_lag() {
+fn status_shows_no_lag_for_a_leader_with_unsynced_entries() {
     let mut rows = rows();
     rows[0].answer.as_mut().unwrap().durable = Index(110);
     assert_eq!(object(&rows)["nodes"][0]["lag"], 0);
 }
 
 #[test]
-fn without_a_leader_the_map_is_that_of_the_node_that_applied_the_most() {
+fn without_a_leader_status_takes_the_map_size_from_the_highest_applied_index() {
     let mut rows = rows();
     for (row, (id, applied)) in rows.iter_mut().zip([(2, 9), (3, 8)]) {
         row.answer = Ok(node(id, "pre-candidate", 4, applied));
@@ -125,7 +125,7 @@ fn without_a_leader_the_map_is_that_of_the_node_that_applied_the_most() {
 }
 
 #[test]
-fn rows_show_no_lead_free_space_and_how_long_a_member_is_silent() {
+fn status_rows_show_the_no_lead_flag_free_space_and_time_unreachable() {
     let (mut rows, mut dead) = (rows(), raftmap::MemberStatus::default());
     (dead.id, dead.heard_ms, dead.address) = (3, Some(42_500), Some(rows[2].server.clone()));
     rows[0].members.members.push(dead);
@@ -139,7 +139,7 @@ fn rows_show_no_lead_free_space_and_how_long_a_member_is_silent() {
 }
 
 #[test]
-fn a_node_that_is_being_filled_shows_how_far() {
+fn status_shows_the_progress_of_a_snapshot_transfer() {
     let mut rows = rows();
     rows[1].members.level = 1;
     rows[1]
@@ -150,7 +150,7 @@ fn a_node_that_is_being_filled_shows_how_far() {
 }
 
 #[test]
-fn a_silent_joiner_is_known_by_its_address() {
+fn status_finds_the_id_of_an_unreachable_joiner_by_its_address() {
     let (mut rows, mut joiner) = (rows(), raftmap::MemberStatus::default());
     (joiner.id, joiner.role, joiner.address) = (3, MemberRole::Joining, Some(rows[2].server.clone()));
     rows[0].members.members.push(joiner);
@@ -161,7 +161,7 @@ fn a_silent_joiner_is_known_by_its_address() {
 }
 
 #[test]
-fn a_member_that_has_moved_is_asked_at_its_new_address() {
+fn status_queries_a_moved_member_at_its_new_address() {
     let (mut rows, mut member) = (rows(), raftmap::MemberStatus::default());
     let new: Address = "elsewhere:7003".parse().unwrap();
     (member.id, member.address) = (3, Some(new.clone()));
@@ -171,7 +171,7 @@ fn a_member_that_has_moved_is_asked_at_its_new_address() {
 }
 
 #[test]
-fn a_node_whose_seat_another_disk_has_is_no_voter() {
+fn status_shows_a_node_as_retired_if_another_disk_id_holds_its_vote() {
     let (mut rows, mut seated, mut about) = (rows(), raftmap::MemberStatus::default(), NodeInfo::default());
     (seated.id, seated.role, seated.disk) = (2, MemberRole::Voter, Some(DiskId([1; 16])));
     rows[0].members.members.push(seated);
@@ -190,7 +190,7 @@ fn info(id: Option<u8>, state: &str, advises_join: bool) -> Option<ClusterInfo> 
 }
 
 #[test]
-fn different_cluster_ids_are_unhealthy() {
+fn status_reports_servers_with_different_cluster_ids_as_unhealthy() {
     let (mut rows, one) = (rows(), "01".repeat(16));
     rows[0].info = info(Some(1), "HasLog", false);
     assert!(table(&rows).ends_with(&format!("\ncluster id {one}")), "{}", table(&rows));
@@ -202,7 +202,7 @@ fn different_cluster_ids_are_unhealthy() {
 }
 
 #[test]
-fn a_node_says_what_its_bootstrap_waits_for_and_advises_join() {
+fn status_shows_each_nodes_bootstrap_state_and_the_advice_to_use_join() {
     let mut rows = rows();
     (rows[0].info, rows[1].info) = (info(Some(1), "HasLog", true), info(None, "AwaitsInit", false));
     let (table, nodes) = (table(&rows), object(&rows)["nodes"].take());
@@ -212,14 +212,14 @@ fn a_node_says_what_its_bootstrap_waits_for_and_advises_join() {
 }
 
 #[test]
-fn who_holds_the_level_is_named() {
+fn status_names_the_node_that_holds_the_cluster_at_version_1() {
     let mut rows = rows();
     rows[0].counters.insert("node_speaks".into(), 2);
     assert!(version_1_reason(&rows).contains("while node 2 supports"));
 }
 
 #[test]
-fn the_json_has_the_same() {
+fn the_status_json_has_the_leader_lag_counters_and_reachability() {
     let object = object(&rows());
     assert_eq!(object["leader"], 1);
     assert_eq!(object["nodes"][1]["lag"], 20);

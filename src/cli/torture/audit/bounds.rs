@@ -95,20 +95,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_files_of_a_directory_count() {
+    fn a_directorys_size_is_the_sum_of_its_files() {
         let dir = tempfile::tempdir().expect("temporary directory");
         for (name, bytes) in [("a", 1_000), ("b", 24)] {
             std::fs::write(dir.path().join(name), vec![0; bytes]).expect("written");
         }
         assert_eq!(directory_bytes(dir.path()).expect("readable"), 1_024);
-        assert!(
-            directory_bytes(&dir.path().join("gone")).is_err(),
-            "what cannot be measured is within no bound"
-        );
+        assert!(directory_bytes(&dir.path().join("gone")).is_err(), "a missing directory is an error");
     }
 
     #[test]
-    fn a_process_has_held_some_memory() {
+    fn the_peak_memory_of_the_test_process_is_read_as_above_a_mebibyte() {
         assert!(peak_resident_bytes(std::process::id()).is_some_and(|bytes| bytes > 1 << 20));
     }
 }

@@ -173,7 +173,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_pair_is_its_key_its_value_and_some() {
+    fn a_pairs_size_is_its_key_plus_its_value_plus_a_fixed_overhead() {
         let value = check::Content::of(b"four");
         let found =
             Outcome::Done { returned_ns: 2, index: 1, reply: check::Reply::Found { version: 1, value } };

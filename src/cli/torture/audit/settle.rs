@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_different_digest_is_seen_once_all_are_at_one_index() {
+    fn a_differing_digest_is_detected_only_when_all_applied_indexes_are_equal() {
         let mut digests: BTreeMap<u64, (u64, [u8; 32])> = (1..=3).map(|id| (id, (7, [9; 32]))).collect();
         assert_eq!(are_digests_equal(&digests), Some(true));
         digests.insert(3, (7, [8; 32]));

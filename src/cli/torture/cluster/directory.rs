@@ -59,7 +59,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_with_something_in_it_is_refused() {
+    fn a_run_directory_that_is_not_empty_is_refused() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let fresh = dir.path().join("run");
         assert!(RunDirectory::new(Some(&fresh), "").is_ok(), "it is made");
@@ -69,7 +69,7 @@ mod tests {
     }
 
     #[test]
-    fn data_is_kept_where_there_is_something_to_look_at() {
+    fn a_temporary_run_directory_is_kept_after_a_failure_and_deleted_otherwise() {
         let directory = RunDirectory::new(None, "raftmap-test-").expect("temporary directory");
         let path = directory.path().to_owned();
         assert_eq!(directory.keep_or_delete(false).as_deref(), Some(path.as_path()));

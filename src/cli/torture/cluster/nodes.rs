@@ -412,7 +412,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_differ_and_stay_reserved() {
+    fn node_addresses_are_distinct_and_their_ports_stay_reserved() {
         let nodes = Nodes::new(Path::new("unused"), 9).expect("ports");
         let addresses: std::collections::BTreeSet<_> = nodes.addresses().into_iter().collect();
         assert_eq!(addresses.len(), 9);
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_node_said_in_an_earlier_life_is_not_taken_for_its_latest() {
+    fn log_lines_from_before_a_restart_do_not_count_as_recovery() {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut nodes = Nodes::new(dir.path(), 3).expect("ports");
         assert!(!nodes.has_recovered(1), "it never ran");
@@ -434,7 +434,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_told_where_the_others_are_and_may_be_told_otherwise() {
+    fn overriding_a_peer_address_changes_only_one_nodes_peer_list() {
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
         let other = SocketAddr::from((Ipv4Addr::LOCALHOST, 9));
         nodes.set_peer_address(1, 2, other);

@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn a_history_is_never_written_over() {
+    fn an_existing_history_file_is_refused_and_left_unchanged() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "kept").unwrap();
         assert!(open_ledger(Some(file.path())).is_err());
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interval_without_a_kill_is_refused_with_both_numbers() {
+    fn a_kill_interval_as_long_as_the_demo_is_refused_with_both_durations() {
         assert!(args(4, Duration::from_secs(2)).validate().is_ok());
         let failure = args(2, Duration::from_secs(2)).validate().expect_err("no kill");
         let message = format!("{failure:?}");

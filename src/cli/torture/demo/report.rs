@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_median_is_one_of_the_figures() {
+    fn the_median_of_an_even_count_is_the_higher_middle_value() {
         let ms = Duration::from_millis;
         assert_eq!(median(&[]), None);
         assert_eq!(median(&[ms(9), ms(4), ms(7)]), Some(ms(7)));
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn one_thing_wrong_is_enough_to_fail() {
+    fn any_single_failed_check_fails_the_demo() {
         assert!(passing_summary().passed(), "{}", passing_summary());
         let failing: [fn(&mut Report); 11] = [
             |report| report.complete = false,
@@ -211,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_measured_is_not_said_to_be_0() {
+    fn unmeasured_figures_are_null_and_not_zero_in_the_demo_report() {
         let json = passing_summary().json();
         assert_eq!(
             (&json["lost"], &json["failover_p50_ms"], &json["ops_per_s"]),
@@ -228,7 +228,7 @@ mod tests {
     }
 
     #[test]
-    fn it_begins_with_what_clients_did() {
+    fn the_demo_report_starts_with_the_write_counts_and_ends_with_the_verdict() {
         let text = passing_summary().to_string();
         assert!(text.starts_with("writes      3 acknowledged, 1 unknown, 4 refused\n"), "{text}");
         assert!(

@@ -219,7 +219,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_current_tables_are_damaged_and_a_new_one_of_that_name_is_not() {
+    fn damage_hits_only_current_tables_and_a_replaced_file_counts_as_gone() {
         let dir = tempfile::tempdir().unwrap();
         assert!(DamagedTable::damage_random_table(dir.path(), true, &mut Random::new(0)).unwrap().is_none());
         let names = [(0, 9), (9, 12), (0, 4), (4, 9)].map(|(after, through)| TableName { after, through });

@@ -1,5 +1,4 @@
-//! What counts as a fault that took hold. The processes here are no nodes: they end by themselves, and nobody
-//! looks.
+//! When a fault counts as having taken effect. The child processes here are copies of the test program, which exit at once.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use raftmap::net::relay::Weather;
 
 use super::*;
 
-/// Three nodes of which none runs yet, and what faults need besides.
+/// Three nodes that are not running yet, and the other parts of a [`FaultInjector`].
 struct Fixture {
     dir: tempfile::TempDir,
     nodes: Nodes,
@@ -44,7 +43,7 @@ fn fault(variant: FaultVariant) -> PlannedFault {
 }
 
 #[tokio::test]
-async fn a_majority_and_all_count_only_in_full() {
+async fn a_fault_on_several_nodes_counts_only_if_all_its_victims_were_running() {
     for (variant, part, full) in [
         (FaultVariant::KillMajority, &[1, 3][..], &[1, 2][..]),
         (FaultVariant::KillAll, &[1, 2], &[1, 2, 3]),
@@ -67,7 +66,7 @@ async fn a_majority_and_all_count_only_in_full() {
 }
 
 #[tokio::test]
-async fn full_disks_count_once_all_have_noticed() {
+async fn a_full_disk_fault_counts_once_all_its_victims_have_noticed() {
     let mut fixture = Fixture::new().await;
     let mut faults = fixture.faults();
     faults.disk_fault = Some((FaultVariant::FullMajority, [1, 2].into()));
@@ -79,7 +78,7 @@ async fn full_disks_count_once_all_have_noticed() {
 }
 
 #[tokio::test]
-async fn a_kill_in_recovery_counts_between_the_lock_and_the_first_answer() {
+async fn a_kill_in_recovery_counts_only_between_locking_the_directory_and_listening() {
     for (logged, counted) in [("raftmap: node 1 listens on 127.0.0.1:1", 0), ("", 1)] {
         let mut fixture = Fixture::new().await;
         let dir = fixture.dir.path().to_owned();
@@ -107,7 +106,7 @@ async fn a_kill_in_recovery_counts_between_the_lock_and_the_first_answer() {
     }
 }
 
-/// As a node does it that recovers.
+/// Writes node 1's lock file, as a recovering node does.
 fn fake_directory_lock(nodes: &Nodes, dir: &Path) {
     let process = nodes.pid(1).expect("it runs");
     fs::create_dir_all(dir.join("node-1")).expect("made");
@@ -115,7 +114,7 @@ fn fake_directory_lock(nodes: &Nodes, dir: &Path) {
 }
 
 #[tokio::test]
-async fn whoever_comes_in_turn_is_as_late_as_the_one_before() {
+async fn postponing_a_periodic_kill_delays_the_later_kills_equally() {
     let mut fixture = Fixture::new().await;
     let mut faults = fixture.faults();
     let (kill, at) = (
@@ -129,7 +128,7 @@ async fn whoever_comes_in_turn_is_as_late_as_the_one_before() {
 }
 
 #[tokio::test]
-async fn a_node_that_ended_by_itself_is_left_as_it_is() {
+async fn a_node_that_exited_unexpectedly_is_not_restarted() {
     let mut fixture = Fixture::new().await;
     let mut faults = fixture.faults();
     faults.start(&[1]).expect("started");

@@ -1,4 +1,4 @@
-//! Random maps, written in each format and each style of saving it, come back as they were.
+//! Round trips of random maps through each format, in each style of saving it.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -11,7 +11,7 @@ use super::tests::read_pairs;
 use super::*;
 
 const SEEDS: u64 = 300;
-/// Whatever has a meaning in some format, and some text.
+/// The characters that are special in some format, and some plain text.
 const PIECES: &[&str] = &[
     "a", "B", "n", "t", "0", "ö", "€", "😀", " ", "  ", "\t", "\n", "\r", "\r\n", "\"", "'", "`", "\\", "#",
     " #", "$", "${", "}", "{", "[", "=", ":", ",", ";", "|", "/", "-", "export ", "key", "\u{a0}",
@@ -187,7 +187,7 @@ fn encode_at_random(random: &mut Lcg, text: &str) -> Vec<u8> {
 }
 
 #[test]
-fn random_maps_come_back_from_each_format() {
+fn random_maps_round_trip_through_each_import_format() {
     let number = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
     let seeds =
         number("RAFTMAP_SEED").map_or(0..number("RAFTMAP_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
@@ -209,7 +209,7 @@ fn random_maps_come_back_from_each_format() {
             assert_eq!(
                 found,
                 Ok(map.into_iter().collect()),
-                "{text:?}\nseed {seed}: RAFTMAP_SEED={seed} cargo test --bin raftmap random_maps_come_back"
+                "{text:?}\nseed {seed}: RAFTMAP_SEED={seed} cargo test --bin raftmap random_maps_round_trip"
             );
         }
     }

@@ -47,7 +47,7 @@ fn assert_refused(name: &str, text: impl AsRef<[u8]>, message: &str) {
 }
 
 #[test]
-fn tables_are_read_as_spreadsheets_save_them() {
+fn csv_files_are_read_in_the_dialects_that_spreadsheets_save() {
     assert_pairs("key,value\na,1\nb,\n", "a=1|b=");
     assert_pairs("Key;Value\r\na;1,5\r\n;\r\n\r\n", "a=1,5");
     assert_pairs("sep=;\nSettings;\n;\n\"value\";\"key\";\n\"x;\"\"y\"\"\nz\";a;\n", "a=x;\"y\"\nz");
@@ -61,7 +61,7 @@ fn tables_are_read_as_spreadsheets_save_them() {
 }
 
 #[test]
-fn other_columns_are_left_out_with_a_note() {
+fn extra_csv_columns_are_skipped_with_a_note() {
     assert_pairs("key,value,release\na,1,me\nb,2\n", "a=1|b=2");
     assert_pairs(",key,value\n0,a,1\n", "a=1");
     assert_eq!(notes(",key,value,Owner,\n0,a,1,me,\n"), "columns that are not imported: number 1, `owner`");
@@ -75,7 +75,7 @@ fn other_columns_are_left_out_with_a_note() {
 }
 
 #[test]
-fn flags_name_the_columns() {
+fn column_flags_select_the_key_and_value_columns_of_a_csv_file() {
     let table = |columns: Option<(&str, &str)>, no_header, text| {
         let (key_column, value_column) = columns.map(|(key, value)| (key.into(), value.into())).unzip();
         let layout = csv::TableLayout { key_column, value_column, no_header, delimiter: None };
@@ -97,7 +97,7 @@ fn flags_name_the_columns() {
 }
 
 #[test]
-fn a_table_that_is_ambiguous_is_refused() {
+fn an_ambiguous_csv_file_is_refused() {
     assert_refused("a.csv", "a,1\nb,2\n", "--no-header");
     assert_refused("-", "name;role\nann;admin\n", "--key-column");
     assert_refused("a.csv", "a,1\nkey,value\n", "line 1: has several cells");
@@ -134,7 +134,7 @@ fn a_table_that_is_ambiguous_is_refused() {
 }
 
 #[test]
-fn env_files_are_read_as_their_three_readers_agree() {
+fn env_lines_are_read_as_compose_and_both_dotenv_libraries_read_them() {
     assert_pairs("# settings\r\n\r\nA=1\r\nexport B = two # why\r\nC=\r\n", "A=1|B=two|C=");
     assert_pairs(
         "HOST=db  # don't\nOWNER=O'Brien\nPORT=1\nDEPUTY=D'Arcy\n",
@@ -162,8 +162,8 @@ fn env_files_are_read_as_their_three_readers_agree() {
 }
 
 #[test]
-fn a_line_that_the_three_read_differently_is_refused_with_advice_that_works() {
-    // The line, words of the message, and the line after following them.
+fn an_env_line_on_which_dotenv_parsers_disagree_is_refused_with_advice_that_works() {
+    // The line, a part of the error message, and the line after following its advice.
     for (line, message, corrected) in [
         ("COLOR=#ff0000", "to keep the `#`, put the value in single quotes", "COLOR='#ff0000'"),
         ("A=it's#1", "to keep the `#`, put the value in double quotes", "A=\"it's#1\""),
@@ -199,7 +199,7 @@ fn a_line_that_the_three_read_differently_is_refused_with_advice_that_works() {
 }
 
 #[test]
-fn properties_are_not_read_as_an_env_file() {
+fn a_properties_file_is_read_by_java_rules_and_not_by_dotenv_rules() {
     let found = read("a.properties", "! c\ncolor = #f00 # red\nname: \"x\" ${y}\n", &Options::default());
     assert_eq!(found.as_deref(), Ok("color=#f00 # red|name=\"x\" ${y}"));
     let (pairs, notes) =
@@ -211,7 +211,7 @@ fn properties_are_not_read_as_an_env_file() {
 }
 
 #[test]
-fn assignments_are_read_whatever_the_name_of_their_file_or_their_first_key() {
+fn key_value_lines_are_read_despite_a_misleading_file_name_or_first_key() {
     for name in ["a.ini", "a.yaml", "a.toml", ".env.properties"] {
         assert_eq!(read(name, "A=1\nb = \"x\"\n", &Options::default()).as_deref(), Ok("A=1|b=x"), "{name}");
     }
@@ -219,7 +219,7 @@ fn assignments_are_read_whatever_the_name_of_their_file_or_their_first_key() {
 }
 
 #[test]
-fn other_files_are_named_for_what_they_are() {
+fn an_unsupported_file_is_refused_with_the_name_of_its_format() {
     for name in ["-", "a.csv", ".env"] {
         assert_refused(name, b"PK\x03\x04\x14\0\xff xl/workbook.xml", "is a spreadsheet");
         assert_refused(
@@ -243,7 +243,7 @@ fn other_files_are_named_for_what_they_are() {
 }
 
 #[test]
-fn an_object_gives_its_members() {
+fn the_members_of_a_json_object_are_imported_as_pairs() {
     assert_pairs("{\n  \"a\": \"x\\n\",\r\n  \"b\": 1.10, \"c\": true\n}\n", "a=x\n|b=1.10|c=true");
     assert_pairs("{\"header\":\"x\"}\n", "header=x");
     assert_refused("-", r#"{"a":{"b":1}}"#, "the value of `a` is an object");
@@ -289,7 +289,7 @@ fn export_shapes(pairs: [&str; 2]) -> [String; 3] {
 }
 
 #[test]
-fn a_list_of_etcds_keys_blanks_no_value() {
+fn a_keys_only_etcd_export_is_refused_unless_empty_values_are_allowed() {
     let (a, b) = (r#"{"key":"YQ==","mod_revision":2}"#, r#"{"key":"Yg==","mod_revision":3}"#);
     let full = r#"{"key":"Yg==","mod_revision":3,"value":"eA=="}"#;
     let lenient = Options { partial: true, lossy: true, ..Options::default() };
@@ -307,7 +307,7 @@ fn a_list_of_etcds_keys_blanks_no_value() {
 }
 
 #[test]
-fn one_namespace_of_consul_is_read_and_several_are_not_merged() {
+fn a_consul_export_with_several_namespaces_is_refused_unless_lossy() {
     let folder = r#"{"key":"a/","flags":0,"value":"","namespace":"team","partition":"eu"}"#;
     let [_, list, _] = export_shapes([folder, &folder.replace("a/", "b/")]);
     assert_pairs(&list, "a/=|b/=");
@@ -320,7 +320,7 @@ fn one_namespace_of_consul_is_read_and_several_are_not_merged() {
 }
 
 #[test]
-fn no_format_holds_more_than_one_pair_in_memory() {
+fn an_oversized_record_is_refused_in_every_import_format() {
     let long = "x".repeat(RECORD_BYTES_MAX + (1 << 20));
     for begins in ["key,value\na,\"", "A=\"", "{\"a\":\"", "{\"key\":\""] {
         assert_refused("-", format!("{begins}{long}"), "longer than");
