@@ -1,7 +1,6 @@
-//! **etcd's job, inside your process.** An ordered key-value map that Raft replicates among your application's own instances, so
-//! there is no separate cluster to run. A write is acknowledged once a majority has synced it, is applied exactly once, and survives
-//! `kill -9`, power loss and a damaged disk on a minority. Start with one process and no network, as you would with SQLite; the same
-//! directory [grows into a cluster](cluster::authority_for).
+//! **etcd's job, inside your process:** an ordered key-value map that your application's own instances replicate with Raft, so they
+//! share durable, consistent state without a separate cluster to run. Start with one process and no network, as you would with
+//! SQLite; the same directory [grows into a cluster](cluster::authority_for).
 //!
 //! ```
 //! # fn main() -> raftmap::Result<()> { let dir = tempfile::tempdir()?;
@@ -11,11 +10,11 @@
 //! # Ok(()) }
 //! ```
 //!
-//! - **It has** transactions, watches, locks, leader election, TTLs and backups, with blocking and async calls. In one process a
-//!   read runs on the caller's thread, and takes under a microsecond.
+//! - **A write** is acknowledged once a majority has synced it, is applied exactly once, and survives `kill -9`, power loss and a
+//!   damaged disk on a minority.
+//! - **It has** transactions, watches, locks, leader election, TTLs and backups, with blocking and async calls.
 //! - **It holds** more than fits in memory, alone and in a cluster: the map then goes on in sorted files, and the disk bounds it.
-//! - **It has no** SQL, no sharding and no old versions of keys. It needs Unix and a C compiler, and brings tokio. It compiles for
-//!   macOS, but has been run on Linux only.
+//! - **It has no** SQL, no sharding and no old versions of keys. It needs Unix and a C compiler, and brings tokio.
 //!
 //! # Cargo features
 //!
@@ -124,10 +123,15 @@
 //!   and `typed` (feature `json`) provides typed keys and values.
 //!
 //! Each call returns by its [deadline](Clerk::with_deadline): five seconds by default, and none for a private map. An [`Error`] means
-//! that the call had no effect, with two exceptions. [`Error::Unknown`] carries a [`Pending`], which finds out the outcome without
-//! applying the write twice. After [`Error::SessionExpired`], only reading the data shows whether the write was applied. `?` converts
-//! the crate's other errors into an [`Error`], so one [`Result`] serves for opening and calling; a membership change that goes on
-//! becomes [`Error::Unfinished`].
+//! that the call had no effect, except in these cases:
+//!
+//! - [`Error::Unknown`] carries a [`Pending`], which finds out the outcome without applying the write twice.
+//! - After [`Error::SessionExpired`], only reading the data shows whether the write was applied.
+//! - After [`Error::Unfinished`], a membership change goes on.
+//! - [`delete_all`](Clerk::delete_all), [`put_many`](Clerk::put_many) and [`load`](Clerk::load) make many writes, and those that
+//!   succeeded stay.
+//!
+//! `?` converts the crate's other errors into an [`Error`], so one [`Result`] serves for opening and calling.
 //!
 //! # Limits
 //!

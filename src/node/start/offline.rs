@@ -28,8 +28,9 @@ impl Node {
     /// when it returns. The TTLs of other keys stand still while the map is closed, unless it has
     /// [`OpenOptions::wall_clock_ttls`].
     ///
-    /// The node keeps a long log, which makes writes faster and a restart slower: up to 128 MiB for a map of up to 8 MiB, up to
-    /// 512 MiB for one of up to 192 MiB, and 4 GiB at most. [`OpenOptions::max_raft_state`] sets another bound.
+    /// The node keeps a long log, which makes writes faster and a restart slower. Its bound is eight times the map, from
+    /// 64 MiB to 256 MiB; for a map above 192 MiB it is four thirds of the map, up to 2 GiB. The log stays below twice its bound.
+    /// [`OpenOptions::max_raft_state`] sets another bound.
     ///
     /// ```
     /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> { let dir = tempfile::tempdir()?;
