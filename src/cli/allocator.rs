@@ -8,7 +8,7 @@ use std::process::Command;
 
 use rustix::process::{Resource, getrlimit};
 
-const ARENAS: &str = "MALLOC_ARENA_MAX";
+const ARENA_MAX_VARIABLE: &str = "MALLOC_ARENA_MAX";
 
 /// Starts this command line again in the same process, with one arena. Returns if that is not needed or not possible; the node then
 /// derives a smaller quota. Call it before the first thread starts.
@@ -17,7 +17,7 @@ pub(super) fn restart_with_one_arena() {
         [Resource::As, Resource::Data].into_iter().any(|resource| getrlimit(resource).current.is_some());
     if !cfg!(all(target_os = "linux", target_env = "gnu"))
         || !is_limited
-        || std::env::var_os(ARENAS).is_some()
+        || std::env::var_os(ARENA_MAX_VARIABLE).is_some()
     {
         return;
     }
@@ -25,6 +25,7 @@ pub(super) fn restart_with_one_arena() {
     let (Ok(program), Some(name)) = (std::env::current_exe(), arguments.next()) else { return };
     // The dynamic loader is the program if it was run by hand, and has taken its own arguments away.
     if !program.file_name().is_some_and(|file| file.as_encoded_bytes().starts_with(b"ld-")) {
-        let _goes_on_as_it_is = Command::new(program).arg0(name).args(arguments).env(ARENAS, "1").exec();
+        let _goes_on_as_it_is =
+            Command::new(program).arg0(name).args(arguments).env(ARENA_MAX_VARIABLE, "1").exec();
     }
 }

@@ -51,7 +51,7 @@ pub(crate) struct Args {
 impl Args {
     /// Whether standard output carries the backup, and so must carry nothing else.
     pub(in crate::cli) fn writes_backup_to_stdout(&self) -> bool {
-        self.out.as_deref().is_some_and(is_pipe)
+        self.out.as_deref().is_some_and(is_standard_stream)
     }
 }
 
@@ -78,7 +78,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
         (None, Some(file)) => {
             let file = source_path(file);
             let check = move || backup::check_with_progress(&file, reporter).map(|it| (it, it.cluster_id));
-            steps.blocking("checking the backup", check).await
+            steps.run_blocking("checking the backup", check).await
         }
         (None, None) => return Err(Failure::usage("say --out FILE or --check FILE")),
     };

@@ -128,7 +128,7 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
             print_issued(style, &format!("the identity of node {id}"), &out)
         }
         Command::Client { cluster, name, read, write, out } => {
-            let issued = match rights(&name, read, write)? {
+            let issued = match client_rights(&name, read, write)? {
                 Some(rights) => identity::issue_restricted_client(&cluster, &name, &rights, &out),
                 None => identity::issue_client(&cluster, &name, &out),
             };
@@ -164,7 +164,7 @@ pub(crate) async fn run(command: Command, style: Style) -> Outcome {
 }
 
 /// `None`: the client is not restricted.
-fn rights(name: &str, read: Vec<OsString>, write: Vec<OsString>) -> Result<Option<Rights>, Failure> {
+fn client_rights(name: &str, read: Vec<OsString>, write: Vec<OsString>) -> Result<Option<Rights>, Failure> {
     if read.is_empty() && write.is_empty() {
         return Ok(None);
     }

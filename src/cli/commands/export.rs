@@ -189,7 +189,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
             let steps = LatestStep::default();
             let reporter = steps.reporter();
             let read = move || Source::read(spool::source_path(from), args.skip_damaged, reporter);
-            steps.blocking("reading the source", read).await?
+            steps.run_blocking("reading the source", read).await?
         }
         None => Source::Cluster(args.cluster.connect()?),
     };

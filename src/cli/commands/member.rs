@@ -191,7 +191,7 @@ fn is_reachable(member: &MemberStatus) -> bool {
 }
 
 fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
-    let rows: Vec<Vec<String>> = members.members.iter().map(|member| cells(members, member)).collect();
+    let rows: Vec<Vec<String>> = members.members.iter().map(|member| member_cells(members, member)).collect();
     let table = output::format_table(&["id", "role", "address", "disk", "heard", "lag"], &rows, 4);
     let mut lines = vec![table, tolerance_text(members)];
     lines.extend(members.waits_for.iter().map(|what| format!("under way: waiting for {what}")));
@@ -202,7 +202,7 @@ fn members_table(members: &Members, cluster_id: Option<ClusterUuid>) -> String {
     lines.join("\n")
 }
 
-fn cells(members: &Members, member: &MemberStatus) -> Vec<String> {
+fn member_cells(members: &Members, member: &MemberStatus) -> Vec<String> {
     let mark = match members.leader == Some(member.id) {
         true => ", leads",
         false if is_reachable(member) => "",
@@ -214,7 +214,7 @@ fn cells(members: &Members, member: &MemberStatus) -> Vec<String> {
         format!("{}{mark}", role(member)),
         member.address.as_ref().map_or_else(unknown, ToString::to_string),
         member.disk.map_or_else(|| "any".into(), |disk| disk.to_string().chars().take(8).collect()),
-        member.heard_ms.map_or_else(|| "never".into(), heard),
+        member.heard_ms.map_or_else(|| "never".into(), last_heard_text),
         lag(members, member).map_or_else(unknown, |lag| lag.to_string()),
     ]
 }

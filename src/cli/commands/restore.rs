@@ -78,7 +78,7 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     let steps = LatestStep::default();
     let reporter = steps.reporter();
     let found = steps
-        .blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
+        .run_blocking("reading the sources", move || restore::look_with_progress(&args.from, reporter))
         .await
         .map_err(to_failure)?;
     let options = NodeOptions::of(NodeConfig::new(args.id, &args.dir, args.listen));
@@ -102,7 +102,7 @@ pub(crate) async fn run(mut args: Args, style: Style) -> Outcome {
     let owner = Owner::of(&args.dir);
     let doing = format!("writing {} pairs to {}", found.pairs(), args.dir.display());
     let restored = steps
-        .blocking(&doing, move || found.restore(&options, AcceptLostWrites))
+        .run_blocking(&doing, move || found.restore(&options, AcceptLostWrites))
         .await
         .map_err(to_failure)?;
     owner.iter().for_each(|owner| hand_over(owner, &args.dir));
@@ -140,7 +140,7 @@ fn dry_run_text(found: &Found) -> String {
     let id = format!("cluster id of the sources: {}", id_or_none(found.cluster_id()));
     let all = format!("to be restored: everything up to entry {}, {} pairs", found.index(), found.pairs());
     let lines: Vec<String> =
-        found.sources().iter().map(source).chain(warnings(found)).chain([id, all]).collect();
+        found.sources().iter().map(source_text).chain(warnings(found)).chain([id, all]).collect();
     lines.join("\n")
 }
 
@@ -151,7 +151,7 @@ fn id_or_none(id: Option<ClusterUuid>) -> String {
 /// The warnings that a user who skipped the dry run must still see.
 fn loss_warnings(found: &Found) -> Vec<String> {
     let damaged = found.sources().iter().filter(|source| source.damage.is_some() || source.ignored);
-    damaged.map(source).chain(warnings(found)).collect()
+    damaged.map(source_text).chain(warnings(found)).collect()
 }
 
 fn source_text(Source { path, index, term, damage, ignored, .. }: &Source) -> String {

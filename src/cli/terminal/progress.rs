@@ -104,7 +104,7 @@ pub(in crate::cli) async fn show_during<T>(
 }
 
 /// Like [`show_during`], for blocking work.
-pub(in crate::cli) async fn blocking<T: Send + 'static>(
+pub(in crate::cli) async fn show_during_blocking<T: Send + 'static>(
     activity: impl Fn() -> String,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> T {
@@ -131,14 +131,14 @@ impl LatestStep {
         })
     }
 
-    /// Like [`blocking`], for work that reports its steps here.
-    pub(in crate::cli) async fn blocking<T: Send + 'static>(
+    /// Like [`show_during_blocking`], for work that reports its steps here.
+    pub(in crate::cli) async fn run_blocking<T: Send + 'static>(
         &self,
         initial_text: &str,
         work: impl FnOnce() -> T + Send + 'static,
     ) -> T {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        blocking(|| self.to_text(initial_text), work).await
+        show_during_blocking(|| self.to_text(initial_text), work).await
     }
 }
 
@@ -148,7 +148,7 @@ pub(in crate::cli) fn with_byte_count(activity: &str, done: u64, total: Option<u
     format!("{activity}: {}{of}", size::format_bytes(done))
 }
 
-async fn report_if_due(activity: impl AsyncFn() -> String) -> Infallible {
+async fn report_forever(activity: impl AsyncFn() -> String) -> Infallible {
     let mut progress = Progress::new(StatusLine::new());
     loop {
         tokio::time::sleep(UPDATE_INTERVAL).await;

@@ -48,9 +48,9 @@ pub(crate) fn print_usage_error(text: &str) {
 
 /// Queues whole lines, each with its newline, as they are: never a user's text.
 pub(crate) fn queue_lines(lines: &[u8]) {
-    static WRITES: OnceLock<bool> = OnceLock::new();
+    static HAS_WRITER_THREAD: OnceLock<bool> = OnceLock::new();
     let thread = || std::thread::Builder::new().name("raftmap-stderr".into());
-    if *WRITES.get_or_init(|| thread().spawn(|| QUEUE.write_forever(io::stderr())).is_ok()) {
+    if *HAS_WRITER_THREAD.get_or_init(|| thread().spawn(|| QUEUE.write_forever(io::stderr())).is_ok()) {
         QUEUE.queue_lines(lines);
     } else {
         // The writer thread could not be spawned, so write directly and block. A failure cannot be reported anywhere.
@@ -183,7 +183,7 @@ impl Queue {
 }
 
 fn count_lines(lines: &[u8]) -> usize {
-    lines.iter().filter(|byte| **byte == b'\n').count_lines()
+    lines.iter().filter(|byte| **byte == b'\n').count()
 }
 
 #[cfg(test)]

@@ -17,7 +17,7 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that the node has started, then its readiness whenever that changes. The start does not wait for a quorum: the other
 /// members may be started only after this one.
-pub(crate) async fn report(monitor: Monitor) -> Infallible {
+pub(crate) async fn report_status(monitor: Monitor) -> Infallible {
     if std::env::var_os(SOCKET_VARIABLE).is_none() {
         return std::future::pending().await;
     }

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 /// Each phrase of the library, and what the command says for it. A phrase comes before any that is a part of it.
-const PHRASES: &[(&str, &str)] = &[
+const FLAG_TRANSLATIONS: &[(&str, &str)] = &[
     (
         raftmap::storage::ADVICE,
         "keep the directory as it is and do not empty it: start this member while a quorum of the others is running, and it is \
@@ -41,7 +41,7 @@ pub(crate) fn translate_to_flags(message: &str) -> Cow<'_, str> {
     if !message.contains('`') {
         return message.into();
     }
-    PHRASES
+    FLAG_TRANSLATIONS
         .iter()
         .fold(message.to_owned(), |message, (library, command)| message.replace(library, command))
         .into()
@@ -56,7 +56,7 @@ mod tests {
     #[test]
     fn option_names_in_library_messages_are_translated_to_flags() {
         assert!(translate_to_flags(&OptionsError::JoinsByTwo.to_string()).ends_with("use --max-protocol 2"));
-        for (library, command) in PHRASES {
+        for (library, command) in FLAG_TRANSLATIONS {
             assert_eq!(translate_to_flags(library), *command);
             assert!(!command.contains(['"', '\\']), "{command}");
         }

@@ -23,13 +23,13 @@ const WRITERS: u64 = 4;
 const SCAN_KEYS: u64 = 20;
 /// Each writer overwrites so many keys at once, at this interval. A member that is away for a few seconds thus misses more than its
 /// leader keeps of the log, also on a slow machine.
-const BURST: (u64, Duration) = (64, Duration::from_secs(1));
+const OVERWRITE_BURST: (u64, Duration) = (64, Duration::from_secs(1));
 const DEADLINE: Duration = Duration::from_secs(3);
 /// Between two operations of a writer: usually, and after a failure or during an operator mistake.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(100));
 
 /// What a key holds: the value that follows from this stamp, or nothing.
-type Stamp = Option<u64>;
+type ValueSeed = Option<u64>;
 
 /// All writers, between two cycles.
 pub(super) struct BulkWriters(Vec<Writer>);
@@ -51,9 +51,9 @@ struct Writer {
 struct ExpectedValues {
     numbers: Range<u64>,
     /// Each key's latest acknowledged write.
-    stamps: Vec<Stamp>,
+    stamps: Vec<ValueSeed>,
     /// The writes whose outcome stayed unknown, by key. They may take effect at any time.
-    unknown_writes: Vec<(u64, Stamp)>,
+    unknown_writes: Vec<(u64, ValueSeed)>,
 }
 
 impl BulkWriters {
@@ -64,7 +64,9 @@ impl BulkWriters {
     pub(super) async fn load(clerk: &Clerk, seed: u64, shared: &Arc<SharedState>) -> Result<Self, Problem> {
         let (slow_clerk, begun) = (clerk.with_deadline(SETTLE_TIMEOUT), Instant::now());
         // The quota is that of the nodes' memory until the leader has heard of their disks.
-        while let Err(error) = slow_clerk.load((0..BULK_KEYS).map(|it| (key(it), value(it, 0)))).await {
+        while let Err(error) =
+            slow_clerk.load((0..BULK_KEYS).map(|it| (bulk_key(it), bulk_value(it, 0)))).await
+        {
             if begun.elapsed() > SETTLE_TIMEOUT {
                 return Err(format!("cannot make the map outgrow the nodes' memory: {error}"));
             }
@@ -131,14 +133,14 @@ impl Writer {
         // Any member may answer the second kind, from its own tables.
         let reader = self.clerk.with_reads([Reads::Newest, Reads::Own][self.random.below(2) as usize]);
         match self.random.below(100) {
-            _ if self.burst_at.elapsed() > BURST.1 && !self.shared.is_slow() => {
+            _ if self.burst_at.elapsed() > OVERWRITE_BURST.1 && !self.shared.is_slow() => {
                 self.burst_at = Instant::now();
-                self.write(number..end.min(number + BURST.0), true).await
+                self.write(number..end.min(number + OVERWRITE_BURST.0), true).await
             }
             0..30 => self.write(number..number + 1, true).await,
             30..40 => self.write(number..number + 1, false).await,
             40..50 => self.scan(&reader, number..end.min(number + SCAN_KEYS)).await,
-            _ => match reader.get(key(number)).await {
+            _ => match reader.get(bulk_key(number)).await {
                 Ok(found) => self.check(number, found.as_ref().map(|found| &found.value[..])).map(Ok),
                 Err(error) => Ok(Err(error)),
             },
@@ -160,7 +162,7 @@ impl Writer {
                     self.model.record_write(number, stamp);
                 }
                 Err(Error::Unknown(_)) => {
-                    return Err(format!("a write of {} stayed unresolved", key(number)));
+                    return Err(format!("a write of {} stayed unresolved", bulk_key(number)));
                 }
                 Err(Error::SessionExpired) => self.model.unknown_writes.push((number, stamp)),
                 Err(_) => {}
@@ -171,13 +173,13 @@ impl Writer {
     }
 
     async fn scan(&mut self, clerk: &Clerk, numbers: Range<u64>) -> Result<raftmap::Result<()>, Problem> {
-        let mut pairs = match clerk.pairs(Keys::range(key(numbers.start)..key(numbers.end))).into_vec().await
-        {
-            Ok(pairs) => pairs.into_iter().peekable(),
-            Err(error) => return Ok(Err(error)),
-        };
+        let mut pairs =
+            match clerk.pairs(Keys::range(bulk_key(numbers.start)..bulk_key(numbers.end))).into_vec().await {
+                Ok(pairs) => pairs.into_iter().peekable(),
+                Err(error) => return Ok(Err(error)),
+            };
         for number in numbers {
-            let found = pairs.next_if(|pair| pair.key == key(number));
+            let found = pairs.next_if(|pair| pair.key == bulk_key(number));
             self.check(number, found.as_ref().map(|pair| &pair.value[..]))?;
         }
         match pairs.next() {
@@ -197,7 +199,7 @@ impl ExpectedValues {
         Self { stamps: numbers.clone().map(|_| Some(0)).collect(), numbers, unknown_writes: Vec::new() }
     }
 
-    fn record_write(&mut self, number: u64, stamp: Stamp) {
+    fn record_write(&mut self, number: u64, stamp: ValueSeed) {
         self.stamps[(number - self.numbers.start) as usize] = stamp;
     }
 
@@ -205,7 +207,7 @@ impl ExpectedValues {
         let written = self.stamps[(number - self.numbers.start) as usize];
         let unknown_writes =
             self.unknown_writes.iter().filter(|(key, _)| *key == number).map(|(_, stamp)| *stamp);
-        let content = |stamp: Stamp| stamp.map(|stamp| value(number, stamp));
+        let content = |stamp: ValueSeed| stamp.map(|stamp| bulk_value(number, stamp));
         if unknown_writes.chain([written]).any(|stamp| content(stamp).as_deref() == found) {
             return Ok(());
         }
@@ -214,15 +216,20 @@ impl ExpectedValues {
             None => "nothing".into(),
         };
         let (found, written) = (describe(found), describe(content(written).as_deref()));
-        Err(format!("{} holds {found}, but its last write left {written}", key(number)))
+        Err(format!("{} holds {found}, but its last write left {written}", bulk_key(number)))
     }
 }
 
 /// An unknown outcome is retried until [`SETTLE_TIMEOUT`] after the clients were told to stop.
-async fn send(clerk: &Clerk, shared: &SharedState, number: u64, stamp: Stamp) -> raftmap::Result<Written> {
+async fn send(
+    clerk: &Clerk,
+    shared: &SharedState,
+    number: u64,
+    stamp: ValueSeed,
+) -> raftmap::Result<Written> {
     let command = match stamp {
-        Some(stamp) => Command::Put { key: key(number).into(), value: value(number, stamp).into() },
-        None => Command::Delete { key: key(number).into() },
+        Some(stamp) => Command::Put { key: bulk_key(number).into(), value: bulk_value(number, stamp).into() },
+        None => Command::Delete { key: bulk_key(number).into() },
     };
     let mut stopped = None;
     let more = || {
@@ -236,12 +243,12 @@ async fn send(clerk: &Clerk, shared: &SharedState, number: u64, stamp: Stamp) ->
     }
 }
 
-fn key(number: u64) -> String {
+fn bulk_key(number: u64) -> String {
     format!("bulk/{number:06}")
 }
 
 /// Half of the values lie in a table's blocks, and the others apart from them.
-fn value(number: u64, stamp: u64) -> Vec<u8> {
+fn bulk_value(number: u64, stamp: u64) -> Vec<u8> {
     let mut random = Random::branch(stamp, number);
     let word_count = 1 + random.below(BULK_VALUE_MAX / 8);
     (0..word_count).flat_map(|_| random.next().to_le_bytes()).collect()
@@ -257,17 +264,17 @@ mod tests {
         model.record_write(10, Some(5));
         model.record_write(11, None);
         model.unknown_writes.push((12, None));
-        let mut flipped = value(10, 5);
+        let mut flipped = bulk_value(10, 5);
         *flipped.last_mut().unwrap() ^= 1;
         for (number, found, is_right) in [
-            (10, Some(value(10, 5)), true),
-            (10, Some(value(10, 0)), false),
-            (10, Some(value(11, 5)), false),
+            (10, Some(bulk_value(10, 5)), true),
+            (10, Some(bulk_value(10, 0)), false),
+            (10, Some(bulk_value(11, 5)), false),
             (10, Some(flipped), false),
             (10, None, false),
             (11, None, true),
-            (11, Some(value(11, 0)), false),
-            (12, Some(value(12, 0)), true),
+            (11, Some(bulk_value(11, 0)), false),
+            (12, Some(bulk_value(12, 0)), true),
             (12, None, true),
         ] {
             assert_eq!(model.check(number, found.as_deref()).is_ok(), is_right, "{number}: {found:?}");

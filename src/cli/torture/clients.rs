@@ -16,13 +16,13 @@ use crate::cli::terminal::output;
 use crate::cli::terminal::progress::StatusLine;
 
 /// The number of keys that clients append to at a time (here called logs).
-const LOGS: u64 = 3;
+const APPEND_KEYS: u64 = 3;
 /// Keys that clients put to, compare and read in a cycle.
-const REGISTERS: u64 = 4;
+const REGISTER_KEYS: u64 = 4;
 /// Keys that clients also delete.
-const SLOTS: u64 = 2;
+const DELETABLE_KEYS: u64 = 2;
 /// After about this many bytes a log continues under a new key, so that reading it stays cheap.
-const PART_BYTES: u64 = 2 * 1024;
+const APPEND_KEY_BYTES: u64 = 2 * 1024;
 /// The size of a put value: normally, and while the Raft logs should grow fast.
 const PUT_BYTES: (usize, usize) = (512, 6 * 1024);
 /// The most operations that a client issues per cycle. Bounds memory, at about 100 bytes each.
@@ -49,7 +49,7 @@ pub(crate) struct SharedState {
     /// Clients pause between operations.
     slow: AtomicBool,
     /// Bytes appended to each log in this cycle, which select the key in use.
-    logs: [AtomicU64; LOGS as usize],
+    logs: [AtomicU64; APPEND_KEYS as usize],
     /// Acknowledged writes and answered reads so far, for the status line.
     pub(crate) acked: AtomicU64,
     pub(crate) reads: AtomicU64,
@@ -77,7 +77,7 @@ impl SharedState {
     }
 
     /// Nanoseconds since the start of the run.
-    pub(crate) fn now(&self) -> u64 {
+    pub(crate) fn elapsed_ns(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
@@ -102,12 +102,12 @@ impl SharedState {
         }
     }
 
-    pub(crate) fn stop(&self) {
+    pub(crate) fn stop_clients(&self) {
         self.stop.store(true, Ordering::Relaxed);
     }
 
     /// Starts a new cycle, which has its own keys.
-    pub(crate) fn begin(&self) {
+    pub(crate) fn begin_cycle(&self) {
         for log in &self.logs {
             log.store(0, Ordering::Relaxed);
         }
@@ -118,7 +118,7 @@ impl SharedState {
         self.large.store(large, Ordering::Relaxed);
     }
 
-    /// Switches slow mode on or off. Operator mistakes mostly wait, and clients must not use up [`OPERATIONS_MAX`] before a mistake ends.
+    /// Switches slow mode on or off. An operator mistake mostly waits, and clients must not use up [`OPERATIONS_MAX`] meanwhile.
     pub(crate) fn set_slow_mode(&self, slow: bool) {
         self.slow.store(slow, Ordering::Relaxed);
     }
@@ -189,21 +189,21 @@ impl Client {
         let token = format!("c{}-{:06};", self.id, self.number);
         match self.random.below(100) {
             0..40 => {
-                let (log, bytes) = (self.random.below(LOGS), token.len() as u64);
+                let (log, bytes) = (self.random.below(APPEND_KEYS), token.len() as u64);
                 let key = log_key(cycle, log, self.shared.add_appended_bytes(log, bytes));
                 let call = Call::Append(Content::of(token.as_bytes()));
                 (key.clone(), Some(Command::Append { key: key.into(), value: token.into() }), call)
             }
             40..55 => {
-                let log = self.random.below(LOGS);
+                let log = self.random.below(APPEND_KEYS);
                 (log_key(cycle, log, self.shared.add_appended_bytes(log, 0)), None, Call::Get)
             }
             55..85 => {
-                let key = register_key(cycle, self.random.below(REGISTERS));
+                let key = register_key(cycle, self.random.below(REGISTER_KEYS));
                 self.register_operation(key, token)
             }
             _ => {
-                let key = slot_key(cycle, self.random.below(SLOTS));
+                let key = slot_key(cycle, self.random.below(DELETABLE_KEYS));
                 self.slot_operation(key, token)
             }
         }
@@ -251,7 +251,7 @@ impl Client {
         if operation.reply().is_some() {
             self.shared.acked.fetch_add(1, Ordering::Relaxed);
         }
-        self.ledger.written(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
+        self.ledger.append(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await?;
         self.back_off_after_failure(&operation).await;
         Ok(())
     }
@@ -261,21 +261,21 @@ impl Client {
         let Ok((index, found)) = self.clerk.get_with_index(&key).await else {
             history.push(operation);
             tokio::time::sleep(ERROR_BACKOFF).await;
-            return self.ledger.written(|| lines::line(&operation, key.as_bytes(), None)).await;
+            return self.ledger.append(|| lines::line(&operation, key.as_bytes(), None)).await;
         };
         operation.outcome = Outcome::Done {
-            returned_ns: self.shared.now(),
+            returned_ns: self.shared.elapsed_ns(),
             index,
             reply: outcomes::read_reply(found.as_ref()),
         };
         history.push(operation);
         self.shared.reads.fetch_add(1, Ordering::Relaxed);
         let value = found.map(|found| found.value);
-        self.ledger.written(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await
+        self.ledger.append(|| lines::line(&operation, key.as_bytes(), value.as_deref())).await
     }
 
     fn operation(&self, history: &mut History, key: &str, call: Call) -> Operation {
-        let (key, invoked_ns) = (history.key(key.as_bytes()), self.shared.now());
+        let (key, invoked_ns) = (history.key(key.as_bytes()), self.shared.elapsed_ns());
         Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
     }
 
@@ -300,7 +300,7 @@ impl Client {
         if matches!(known, Err(Error::Unknown(_))) {
             self.shared.unresolved.fetch_add(1, Ordering::Relaxed);
         }
-        outcomes::write_outcome(&known, self.shared.now())
+        outcomes::write_outcome(&known, self.shared.elapsed_ns())
     }
 }
 
@@ -310,24 +310,24 @@ fn put(key: String, value: String) -> (String, Option<Command>, Call) {
 }
 
 /// All keys of a cycle begin with this.
-pub(crate) fn prefix(cycle: u64) -> String {
+pub(crate) fn cycle_prefix(cycle: u64) -> String {
     format!("cycle-{cycle:05}/")
 }
 
-/// The cycle of a key that starts with a [`prefix`]; 0 for any other key.
+/// The cycle of a key that starts with a [`cycle_prefix`]; 0 for any other key.
 pub(crate) fn cycle_of(key: &[u8]) -> u64 {
     let key = std::str::from_utf8(key).ok().and_then(|key| key.strip_prefix("cycle-"));
     key.and_then(|key| key.split_once('/')?.0.parse().ok()).unwrap_or(0)
 }
 
 fn log_key(cycle: u64, log: u64, bytes: u64) -> String {
-    format!("{}log-{log}/{:05}", prefix(cycle), bytes / PART_BYTES)
+    format!("{}log-{log}/{:05}", cycle_prefix(cycle), bytes / APPEND_KEY_BYTES)
 }
 
 fn register_key(cycle: u64, number: u64) -> String {
-    format!("{}register-{number}", prefix(cycle))
+    format!("{}register-{number}", cycle_prefix(cycle))
 }
 
 fn slot_key(cycle: u64, number: u64) -> String {
-    format!("{}slot-{number}", prefix(cycle))
+    format!("{}slot-{number}", cycle_prefix(cycle))
 }

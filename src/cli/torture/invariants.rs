@@ -158,7 +158,7 @@ mod tests {
         assert_eq!(consistent_observations().check(), Ok(()));
         let check = |message: &str, corrupt: fn(&mut Observations)| {
             let mut observations = consistent_observations();
-            lie(&mut observations);
+            corrupt(&mut observations);
             assert!(
                 observations.clone().check().is_err_and(|found| found.contains(message)),
                 "{message}: {observations:?}"

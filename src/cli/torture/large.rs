@@ -98,7 +98,7 @@ impl TableStats {
         }
     }
 
-    pub(crate) fn written(&self) -> u64 {
+    pub(crate) fn tables_written(&self) -> u64 {
         self.counts[0]
     }
 
@@ -167,7 +167,7 @@ mod tests {
         let mut used = TableStats::default();
         for (id, process, count, sum) in [(1, 7, 3, 3), (1, 7, 5, 5), (2, 8, 1, 6), (1, 9, 6, 12)] {
             used.add(id, Some(process), [count; 5]);
-            assert_eq!(used.written(), sum);
+            assert_eq!(used.tables_written(), sum);
         }
     }
 }

@@ -187,7 +187,7 @@ mod tests {
         // A client of this seed begins with a write.
         let seed = (0..).find(|seed| Random::branch(*seed, 1).below(100) == 0).expect("a seed");
         let shared = SharedState::new();
-        shared.begin();
+        shared.begin_cycle();
         let client = Client::new(1, seed, clerk, shared, Ledger(Some(sender)));
         let working = tokio::spawn(client.work(1, Duration::ZERO));
 

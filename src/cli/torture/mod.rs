@@ -127,11 +127,11 @@ fn parse_nodes(text: &str) -> Result<u64, String> {
 }
 
 /// From just long enough for one fault of each kind up to a week.
-const MINUTES: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
+const MINUTES_RANGE: std::ops::RangeInclusive<f64> = 0.2..=10_080.0;
 
 fn parse_minutes(text: &str) -> Result<Duration, String> {
-    let (least, most) = (MINUTES.start(), MINUTES.end());
-    let minutes = text.parse::<f64>().ok().filter(|minutes| MINUTES.contains(minutes));
+    let (least, most) = (MINUTES_RANGE.start(), MINUTES_RANGE.end());
+    let minutes = text.parse::<f64>().ok().filter(|minutes| MINUTES_RANGE.contains(minutes));
     minutes
         .map(|minutes| Duration::from_secs_f64(minutes * 60.0))
         .ok_or_else(|| format!("`{text}` is not a number from {least} to {most}"))
@@ -166,7 +166,7 @@ impl Args {
         Ok(fault_kinds)
     }
 
-    fn history(&self, directory: &RunDirectory) -> Result<PathBuf, Failure> {
+    fn history_path(&self, directory: &RunDirectory) -> Result<PathBuf, Failure> {
         let Some(path) = &self.history else { return Ok(directory.path().join(HISTORY_FILE)) };
         if path.exists() {
             let message = format!(
@@ -192,7 +192,7 @@ impl Args {
 pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let fault_kinds = args.fault_kinds()?;
     let directory = RunDirectory::new(args.dir.as_deref(), "raftmap-torture-")?;
-    let (history, seed) = (args.history(&directory)?, args.seed()?);
+    let (history, seed) = (args.history_path(&directory)?, args.seed()?);
     let peer_flags = if seed.is_multiple_of(2) { PeerFlags::Join } else { PeerFlags::Peers };
     let is_large = args.large || fault_kinds.contains(&FaultKind::Damage);
     let report = Report {

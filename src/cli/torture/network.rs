@@ -14,7 +14,7 @@ use super::catalogue::FaultVariant;
 use super::cluster::nodes::Nodes;
 use crate::cli::random::Random;
 
-const ANY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+const ANY_LOOPBACK_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
 
 /// All relays of a run. There are none if the run injects no network faults.
 pub(crate) struct Network {
@@ -45,7 +45,7 @@ impl Network {
     }
 
     /// Puts a relay in front of each node, and configures the nodes to use the relays.
-    pub(crate) async fn between(nodes: &mut Nodes, seed: u64) -> io::Result<Self> {
+    pub(crate) async fn with_relays(nodes: &mut Nodes, seed: u64) -> io::Result<Self> {
         let random = Random::branch(seed, u64::MAX - 1);
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
@@ -76,14 +76,14 @@ impl Network {
     /// Puts a relay in front of the node's current address.
     async fn add_relay(&mut self, nodes: &Nodes, id: u64) -> io::Result<()> {
         let (Some(runtime), Some(target)) = (&self.runtime, nodes.address(id)) else { return Ok(()) };
-        let bound = runtime.handle().spawn(Relay::bind(ANY, target, self.random.next())).await;
+        let bound = runtime.handle().spawn(Relay::bind(ANY_LOOPBACK_PORT, target, self.random.next())).await;
         let relay = bound.unwrap_or_else(|error| Err(io::Error::other(error)))?;
         if let Some(gone) = self.relays.insert(id, relay) {
             let (there, back) = gone.counts();
             self.gone += there;
             self.gone += back;
         }
-        self.apply();
+        self.update_relays();
         Ok(())
     }
 
@@ -108,16 +108,16 @@ impl Network {
     /// Cuts these directed links, and restores all others.
     pub(crate) fn cut(&mut self, cuts: BTreeSet<(u64, u64)>) {
         (self.cuts, self.conditions) = (cuts, Weather::default());
-        self.apply();
+        self.update_relays();
     }
 
     /// Applies these conditions to all links, including the clients'.
     pub(crate) fn set_conditions(&mut self, conditions: Weather) {
         (self.cuts, self.conditions) = (BTreeSet::new(), conditions);
-        self.apply();
+        self.update_relays();
     }
 
-    fn apply(&self) {
+    fn update_relays(&self) {
         let way = |from, to| if self.cuts.contains(&(from, to)) { Weather::CUT } else { self.conditions };
         for (to, relay) in &self.relays {
             relay.set_there(self.conditions);
@@ -176,10 +176,10 @@ mod tests {
     async fn is_any_datagram_affected(variant: FaultVariant, conditions: Weather) -> bool {
         const SENT: u64 = 200;
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
-        let mut network = Network::between(&mut nodes, 1).await.expect("relays");
+        let mut network = Network::with_relays(&mut nodes, 1).await.expect("relays");
         let before = network.counts();
         network.set_conditions(conditions);
-        let socket = std::net::UdpSocket::bind(ANY).expect("a socket");
+        let socket = std::net::UdpSocket::bind(ANY_LOOPBACK_PORT).expect("a socket");
         for _ in 0..SENT {
             socket.send_to(b"x", network.addresses(&nodes)[0]).expect("sent");
         }
@@ -217,7 +217,7 @@ mod tests {
     #[tokio::test]
     async fn a_one_way_cut_applies_on_the_relays_of_both_nodes() {
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
-        let mut network = Network::between(&mut nodes, 1).await.expect("relays");
+        let mut network = Network::with_relays(&mut nodes, 1).await.expect("relays");
         let homes = nodes.addresses();
         let (good, cut) = (Weather::default(), Weather::CUT);
         network.cut([(1, 2)].into());
@@ -232,7 +232,7 @@ mod tests {
     #[tokio::test]
     async fn the_replacement_of_a_partitioned_node_inherits_its_cut_links() {
         let mut nodes = Nodes::new(Path::new("unused"), 3).expect("ports");
-        let mut network = Network::between(&mut nodes, 1).await.expect("relays");
+        let mut network = Network::with_relays(&mut nodes, 1).await.expect("relays");
         let before = network.addresses(&nodes);
         network.cut([(1, 2)].into());
         nodes.move_to_new_address(1).expect("a port");

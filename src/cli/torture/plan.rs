@@ -152,7 +152,7 @@ impl FaultPlan {
         self.mistakes.is_some() && self.variants.is_empty()
     }
 
-    /// The mistakes that start the next cycle, each with its order of nodes: one mistake, or all of them if there are no other faults.
+    /// The mistakes that start the next cycle, each with its order of nodes: one, or all of them if there are no other faults.
     pub(crate) fn next_mistakes(&mut self) -> Vec<(OperatorMistake, Vec<u64>)> {
         let count = if self.has_only_mistakes() { OperatorMistake::ALL.len() } else { 1 };
         (0..count).filter_map(|_| self.mistakes.as_mut()?.next(&self.nodes)).collect()

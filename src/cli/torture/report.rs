@@ -68,7 +68,7 @@ impl Report {
     /// Why the run is inconclusive even if it found no problem: too few faults took effect, or too little was checked.
     pub(crate) fn why_inconclusive(&self) -> Option<String> {
         let stats = &self.stats;
-        if self.is_large && stats.tables.written() == 0 {
+        if self.is_large && stats.tables.tables_written() == 0 {
             return Some("no node wrote a table".into());
         }
         if self.is_large && (stats.tables.bulk_writes == 0 || stats.tables.bulk_reads == 0) {
@@ -82,7 +82,7 @@ impl Report {
             return Some(format!("no fault of the kind `{}` took effect", kind));
         }
         if let Some(variant) =
-            self.never_fired().into_iter().find(|variant| self.ran_enough_faults(variant.kind()))
+            self.variants_without_effect().into_iter().find(|variant| self.ran_enough_faults(variant.kind()))
         {
             return Some(format!("`{variant}` never took effect in {} faults", stats.begun));
         }
@@ -108,7 +108,7 @@ impl Report {
     }
 
     /// The applicable variants that never took effect.
-    fn never_fired(&self) -> Vec<FaultVariant> {
+    fn variants_without_effect(&self) -> Vec<FaultVariant> {
         let mut variants = FaultVariant::of(&self.fault_kinds, self.nodes);
         variants.retain(|variant| self.stats.count_of_variant(*variant) == 0);
         variants
@@ -127,7 +127,7 @@ impl Report {
     }
 
     /// Each applicable variant of a kind, and how often it took effect.
-    fn fired(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
+    fn effective_faults(&self, kind: FaultKind) -> Vec<(&'static str, u64)> {
         let variants = FaultVariant::of(&[kind].into(), self.nodes).into_iter();
         let variants = variants.filter(|_| self.fault_kinds.contains(&kind));
         variants.map(|variant| (variant.name().1, self.stats.count_of_variant(variant))).collect()
@@ -171,12 +171,13 @@ impl Report {
     fn faults_json(&self) -> Value {
         let (stats, datagrams) = (&self.stats, &self.datagrams);
         let by_variant = |kind| {
-            let variants = self.fired(kind).into_iter().map(|(name, count)| (name.to_owned(), json!(count)));
+            let variants =
+                self.effective_faults(kind).into_iter().map(|(name, count)| (name.to_owned(), json!(count)));
             Value::from(variants.collect::<Map<_, _>>())
         };
         json!({
             "faults_begun": stats.begun,
-            "never_fired": self.never_fired().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
+            "never_fired": self.variants_without_effect().into_iter().map(FaultVariant::json_name).collect::<Vec<_>>(),
             "kills": by_variant(FaultKind::Kill),
             "processes_killed": stats.processes_killed,
             "restarts": stats.restarts,
@@ -249,7 +250,7 @@ impl Report {
     fn write_faults(&self, text: &mut String) -> fmt::Result {
         let stats = &self.stats;
         for kind in &self.fault_kinds {
-            let variants = self.fired(*kind).into_iter();
+            let variants = self.effective_faults(*kind).into_iter();
             let variants: Vec<String> =
                 variants.map(|(name, count)| format!("{count} {}", name.replace('_', " "))).collect();
             let kind_name = kind.to_string();

@@ -121,7 +121,7 @@ impl TortureRun {
             false => nodes.with_settings(&SERVE_ARGS),
         });
         let network = match self.report.fault_kinds.contains(&FaultKind::Partition) {
-            true => Network::between(nodes, seed).await.map_err(|error| cannot(&error))?,
+            true => Network::with_relays(nodes, seed).await.map_err(|error| cannot(&error))?,
             false => Network::direct(),
         };
         let leader = bootstrap(nodes, &mut self.report, SETTLE_TIMEOUT).await?;
@@ -145,7 +145,7 @@ impl TortureRun {
         }
         let ended = self.run_cycles(workload).await;
         status_line.show("checking");
-        let written = finish(ledger_thread).await;
+        let written = finish_ledger(ledger_thread).await;
         self.report.stats.audited = self.shared.audited.load(Ordering::Relaxed);
         self.verify_directories().await;
         self.check_ledger().await;
@@ -190,7 +190,7 @@ impl TortureRun {
     ) -> Result<(), Problem> {
         let (status_line, shared, load) =
             (self.shared.status_line, self.shared.clone(), self.parameters.load);
-        let working = workload.begin(cycle, SETTLE_TIMEOUT);
+        let working = workload.start_clients(cycle, SETTLE_TIMEOUT);
         let bulk = workload.bulk.take().map(BulkWriters::work);
         let (begun, ends) = (Instant::now(), self.parameters.kill_every.is_some());
         let recipes = RecipeWorkloads::new(&workload.recipe_clerks, cycle, shared.clone(), SETTLE_TIMEOUT);
@@ -199,7 +199,7 @@ impl TortureRun {
             tokio::time::sleep(length).await;
             // After kills, clients can stop on time. Other runs need writes during healing, or a node never notices a full disk.
             if ends {
-                shared.stop();
+                shared.stop_clients();
             }
             std::future::pending().await
         };
@@ -208,13 +208,13 @@ impl TortureRun {
             never = shared.show_throughput(load.saturating_sub(left), load) => never,
             never = stopping => never,
         };
-        shared.stop();
+        shared.stop_clients();
         let since = Instant::now();
         status_line.show("healed; resolving unknown outcomes and checking");
         let stats = &mut self.report.stats;
         stats.load += begun.elapsed().min(length);
         let healed = stats.record_result(healed);
-        let history = workload.collect(working).await?;
+        let history = workload.join_clients(working).await?;
         let observations = self.check_observations(recipes).await;
         let built = self.report.stats.record_result(observations);
         let bulk = self.check_bulk(bulk).await.map(|bulk| workload.bulk = bulk);
@@ -318,7 +318,7 @@ impl TortureRun {
         let Some(path) = self.parameters.ledger.clone() else { return };
         let stats = &mut self.report.stats;
         let at_once = stats.operations() <= SINGLE_CHECK_OPERATIONS_MAX;
-        match tokio::task::spawn_blocking(move || check(&path, at_once)).await {
+        match tokio::task::spawn_blocking(move || check_ledger_file(&path, at_once)).await {
             Ok(Ok(verdict)) => stats.record_ledger_verdict(&verdict),
             Ok(Err(problem)) => stats.add_problem(problem),
             Err(error) => stats.add_problem(format!("the check of the ledger ended early: {error}")),
@@ -360,7 +360,7 @@ async fn bootstrap(nodes: &mut Nodes, report: &mut Report, limit: Duration) -> R
 }
 
 /// Reads the ledger from its file and checks it.
-fn check(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
+fn check_ledger_file(ledger: &Path, at_once: bool) -> Result<Verdict, Problem> {
     let cannot = |error: &dyn std::fmt::Display| format!("the ledger {}: {error}", ledger.display());
     let file = BufReader::new(File::open(ledger).map_err(|error| cannot(&error))?);
     // Each key belongs to one cycle, so checking cycle by cycle omits only the comparison of log indexes across cycles.
@@ -376,7 +376,7 @@ fn verdict_text(verdict: &Verdict) -> &'static str {
 }
 
 /// Borrows the parts of a run that a cycle needs, separately.
-fn running_count<'a>(
+fn split_borrows<'a>(
     nodes: &'a mut Option<Nodes>,
     network: &'a mut Option<Network>,
     report: &'a mut Report,
@@ -389,13 +389,16 @@ fn running_count<'a>(
 
 impl Workload {
     /// Starts all clients on the cycle's keys.
-    fn begin(&mut self, cycle: u64, timeout: Duration) -> Vec<JoinHandle<ClientCycleResult>> {
-        self.shared.begin();
+    fn start_clients(&mut self, cycle: u64, timeout: Duration) -> Vec<JoinHandle<ClientCycleResult>> {
+        self.shared.begin_cycle();
         self.clients.drain(..).map(|client| tokio::spawn(client.work(cycle, timeout))).collect()
     }
 
     /// Joins the clients, which have been told to stop, and merges their histories.
-    async fn collect(&mut self, working: Vec<JoinHandle<ClientCycleResult>>) -> Result<History, Problem> {
+    async fn join_clients(
+        &mut self,
+        working: Vec<JoinHandle<ClientCycleResult>>,
+    ) -> Result<History, Problem> {
         let mut history = History::default();
         for work in working {
             let ClientCycleResult { client, history: done, written } =
@@ -429,7 +432,7 @@ fn build_workload(
     Ok(Workload { shared, clients, recipe_clerks: [clerk()?, clerk()?], auditor, bulk: None, plan })
 }
 
-async fn finish(thread: LedgerThread) -> Result<(), Problem> {
+async fn finish_ledger(thread: LedgerThread) -> Result<(), Problem> {
     let finished = tokio::task::spawn_blocking(|| thread.finish()).await;
     finished
         .map_err(|error| error.to_string())?
@@ -441,7 +444,7 @@ mod tests {
     use raftmap::check::{Call, Content, KeyId, Operation, Outcome, Reply};
 
     use super::*;
-    use crate::cli::torture::clients::prefix;
+    use crate::cli::torture::clients::cycle_prefix;
 
     /// A ledger in which each cycle puts, reads, and later removes its key; in one of them the read misses
     /// the put.
@@ -449,7 +452,7 @@ mod tests {
         let line = |cycle: u64, invoked_ns: u64, call, reply| {
             let outcome = Outcome::Done { returned_ns: invoked_ns + 5, index: invoked_ns, reply };
             let operation = Operation { client: 1, number: 1, key: KeyId(0), call, invoked_ns, outcome };
-            lines::line(&operation, format!("{}x", prefix(cycle)).as_bytes(), Some(b"v")) + "\n"
+            lines::line(&operation, format!("{}x", cycle_prefix(cycle)).as_bytes(), Some(b"v")) + "\n"
         };
         let (mut text, value) = (String::new(), Content::of(b"v"));
         for cycle in 1..=cycles {
@@ -470,10 +473,10 @@ mod tests {
     fn a_stale_read_is_found_whether_the_ledger_is_checked_whole_or_by_cycle() {
         let dir = tempfile::tempdir().expect("temporary directory");
         for at_once in [true, false] {
-            let fine = check(&ledger(dir.path(), 9, 0), at_once).expect("a ledger");
+            let fine = check_ledger_file(&ledger(dir.path(), 9, 0), at_once).expect("a ledger");
             assert!(fine.passed() && (fine.operations, fine.keys) == (25, 9), "{fine}");
             for stale in [1, 5, 9] {
-                let wrong = check(&ledger(dir.path(), 9, stale), at_once).expect("a ledger");
+                let wrong = check_ledger_file(&ledger(dir.path(), 9, stale), at_once).expect("a ledger");
                 assert!(!wrong.is_clean() && wrong.operations == 25, "{stale}: {wrong}");
             }
         }

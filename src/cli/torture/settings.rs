@@ -45,28 +45,28 @@ pub(crate) const NO_SPACE_EXIT: i32 = 5;
 /// The largest log entry: a value, plus room for its key, session and framing.
 const ENTRY_MAX: u64 = VALUE_MAX + 4_096;
 /// The bound on the log after the latest snapshot. A node takes no more entries at twice `--max-raft-state`; one may overshoot.
-pub(crate) const LOG_MAX: u64 = 2 * MAX_RAFT_STATE + ENTRY_MAX;
+pub(crate) const LOG_BYTES_MAX: u64 = 2 * MAX_RAFT_STATE + ENTRY_MAX;
 /// Segments allowed beyond twice `--max-raft-state`. A snapshot is due at four, as only whole segments are deleted. The other
 /// four: the active one, a spare, a spare from before a restart, and one being created.
 const EXTRA_SEGMENTS: u64 = 4 + 4;
 /// Snapshots on disk: the current one, the previous one, and one being written or received.
-const SNAPSHOTS: u64 = 3;
+const SNAPSHOT_FILES_MAX: u64 = 3;
 /// Snapshot bytes beyond what the audit reads after a cycle: sessions, and values that were temporarily large.
 const EXTRA_SNAPSHOT_BYTES: u64 = 128 << 10;
 /// Snapshot overhead per key-value pair.
 pub(crate) const PAIR_BYTES: u64 = 64;
 
 /// The bound on a data directory without ballast, if the keys and values of all retained cycles never exceeded `map_bytes`.
-pub(crate) fn disk_max(map_bytes: u64) -> u64 {
+pub(crate) fn disk_bytes_max(map_bytes: u64) -> u64 {
     let segment = segment_bytes(Some(MAX_RAFT_STATE), ENTRY_MAX as u32);
-    2 * MAX_RAFT_STATE + EXTRA_SEGMENTS * segment + SNAPSHOTS * (map_bytes + EXTRA_SNAPSHOT_BYTES)
+    2 * MAX_RAFT_STATE + EXTRA_SEGMENTS * segment + SNAPSHOT_FILES_MAX * (map_bytes + EXTRA_SNAPSHOT_BYTES)
 }
 
 /// What the bulk adds to that bound: tables of up to twice its size, their merge, and a transfer or quarantined tables.
 pub(crate) const BULK_DISK_MAX: u64 = 5 * BULK_KEYS * (BULK_VALUE_MAX / 2 + PAIR_BYTES);
 
 /// The bound on a node's peak memory: several times the usual 40 MB.
-pub(crate) const MEMORY_MAX: u64 = 128 << 20;
+pub(crate) const MEMORY_BYTES_MAX: u64 = 128 << 20;
 
 #[cfg(test)]
 mod tests {
@@ -92,8 +92,8 @@ mod tests {
 
     #[test]
     fn the_disk_and_log_bounds_are_small_multiples_of_the_log_limit() {
-        let usual = disk_max(512 << 10);
+        let usual = disk_bytes_max(512 << 10);
         assert!((1 << 20..4 << 20).contains(&usual), "{usual}");
-        assert!(usual < 20 * MAX_RAFT_STATE && LOG_MAX < 3 * MAX_RAFT_STATE);
+        assert!(usual < 20 * MAX_RAFT_STATE && LOG_BYTES_MAX < 3 * MAX_RAFT_STATE);
     }
 }

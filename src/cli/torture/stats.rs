@@ -150,7 +150,7 @@ impl RunStats {
     /// Records the verdict of one cycle.
     pub(crate) fn record_verdict(&mut self, verdict: &Verdict) {
         self.checks += verdict.checks;
-        for (kind, count) in by_kind(verdict) {
+        for (kind, count) in findings_by_kind(verdict) {
             *self.found.entry(kind).or_default() += count;
         }
         for (checker, findings) in verdict.findings() {
@@ -164,7 +164,7 @@ impl RunStats {
     /// counted.
     pub(crate) fn record_ledger_verdict(&mut self, verdict: &Verdict) {
         self.ledger_operations = Some(verdict.operations);
-        for (kind, count) in by_kind(verdict) {
+        for (kind, count) in findings_by_kind(verdict) {
             let found = self.found.entry(kind).or_default();
             *found = count.max(*found);
         }
@@ -210,7 +210,7 @@ impl RunStats {
 
 /// For each kind of finding, the highest count of any checker. The checkers examine the same operations, so counts are not
 /// summed.
-fn by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
+fn findings_by_kind(verdict: &Verdict) -> BTreeMap<&'static str, u64> {
     let mut found = BTreeMap::new();
     for (kind, count) in verdict.findings().into_iter().flat_map(|(_, findings)| findings.kinds()) {
         let most = found.entry(kind).or_default();
@@ -294,9 +294,9 @@ mod tests {
         }
         let kill = |before, after, until| LeaderKill { before, after, until };
         for (leader_kills, seen) in [
-            (vec![fall(100, 102, u64::MAX), fall(500, 511, 521)], &[410, 20][..]),
-            (vec![fall(512, 512, u64::MAX)], &[]), // nothing was acknowledged after it
-            (vec![fall(100, 102, 510)], &[]),      // another fault was in the way
+            (vec![kill(100, 102, u64::MAX), kill(500, 511, 521)], &[410, 20][..]),
+            (vec![kill(512, 512, u64::MAX)], &[]), // nothing was acknowledged after it
+            (vec![kill(100, 102, 510)], &[]),      // another fault was in the way
         ] {
             let mut stats = RunStats { leader_kills, ..RunStats::default() };
             stats.count_operations(&history);

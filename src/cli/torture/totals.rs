@@ -123,7 +123,7 @@ impl Totals {
         }
     }
 
-    fn fired(&self, kind: FaultKind) -> u64 {
+    fn effective_faults(&self, kind: FaultKind) -> u64 {
         self.faults.get(&kind.json_name()).map_or(0, |variants| variants.values().sum())
     }
 }
@@ -133,7 +133,7 @@ impl fmt::Display for Totals {
         let Self { runs, passed, acknowledged, lost, doubled, stale, problems, .. } = self;
         let minutes = self.seconds as f64 / 60.0;
         let [kills, pauses, partitions, full, wiped, replaced, mistakes, damaged] =
-            FaultKind::ALL.map(|kind| self.fired(kind));
+            FaultKind::ALL.map(|kind| self.effective_faults(kind));
         let gone = match wiped + replaced {
             0 => String::new(),
             _ => format!(", {wiped} emptied directories, {replaced} replaced machines"),

@@ -15,7 +15,7 @@ use crate::cli::random::Random;
 const ACCOUNT_KEYS: [&str; ACCOUNTS] = ["account/0", "account/1", "account/2", "account/3"];
 const PAUSE: Duration = Duration::from_millis(25);
 /// The deadline of a call, and the TTL of a lease or a key.
-const SECOND: Duration = Duration::from_secs(1);
+const DEADLINE_AND_TTL: Duration = Duration::from_secs(1);
 
 /// The clients of one cycle.
 pub(super) struct RecipeWorkloads {
@@ -33,8 +33,9 @@ impl RecipeWorkloads {
         shared: Arc<SharedState>,
         heal_timeout: Duration,
     ) -> Self {
-        let clerks =
-            clerks.each_ref().map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(SECOND));
+        let clerks = clerks
+            .each_ref()
+            .map(|clerk| clerk.within(format!("recipes/{cycle}/")).with_deadline(DEADLINE_AND_TTL));
         Self { clerks, shared, heal_timeout, observations: Mutex::default() }
     }
 
@@ -43,22 +44,22 @@ impl RecipeWorkloads {
         let [one, other] = &self.clerks;
         let all = async {
             let [first, second] =
-                [0, 1].map(|at| self.transfer(&self.clerks[at], Random::branch(seed, at as u64)));
+                [0, 1].map(|at| self.run_transfers(&self.clerks[at], Random::branch(seed, at as u64)));
             tokio::try_join!(
                 first,
                 second,
-                self.lock(one),
-                self.lock(other),
+                self.count_under_lock(one),
+                self.count_under_lock(other),
                 self.check_key_expiry(one),
-                self.permit(one),
-                self.permit(one),
-                self.permit(other),
-                self.register(other),
+                self.contend_for_permits(one),
+                self.contend_for_permits(one),
+                self.contend_for_permits(other),
+                self.check_registration(other),
                 self.increment_hot_key(one),
                 self.increment_hot_key(one),
                 self.increment_hot_key(other),
                 self.run_mirror(one),
-                self.watch(other)
+                self.run_watch(other)
             )?;
             while !self.read_balances(one, Reads::Newest).await {}
             self.commit(one, Transaction::new().clear(Keys::prefix(""))).await?;
@@ -75,18 +76,18 @@ impl RecipeWorkloads {
         Ok(std::mem::take(&mut *self.observations()))
     }
 
-    async fn transfer(&self, clerk: &Clerk, mut random: Random) -> Result<(), Problem> {
+    async fn run_transfers(&self, clerk: &Clerk, mut random: Random) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let mut moved: Balances = std::array::from_fn(|_| random.below(1_000) as i64);
             moved[0] -= moved.iter().sum::<i64>();
             let transfer =
                 ACCOUNT_KEYS.iter().zip(moved).fold(Transaction::new(), |all, (key, by)| all.add(key, by));
-            let called = self.shared.now();
+            let called = self.shared.elapsed_ns();
             if let Some(version) = self.commit(clerk, transfer).await? {
                 self.observations().transfers.push(Transfer {
                     version,
                     moved,
-                    time: called..self.shared.now(),
+                    time: called..self.shared.elapsed_ns(),
                 });
             }
             self.read_balances(
@@ -100,7 +101,7 @@ impl RecipeWorkloads {
 
     /// Reads all accounts and records the result. Returns whether the read succeeded.
     async fn read_balances(&self, clerk: &Clerk, reads: Reads) -> bool {
-        let (now, at_least) = (self.shared.now(), clerk.seen());
+        let (now, at_least) = (self.shared.elapsed_ns(), clerk.seen());
         let (by, as_of) = match reads {
             Reads::Newest => ("a linearizable read", now),
             Reads::Within(age) => ("a bounded-staleness read", now.saturating_sub(age.as_nanos() as u64)),
@@ -139,7 +140,7 @@ impl RecipeWorkloads {
         Ok(())
     }
 
-    async fn watch(&self, clerk: &Clerk) -> Result<(), Problem> {
+    async fn run_watch(&self, clerk: &Clerk) -> Result<(), Problem> {
         let mut after = clerk.seen();
         let Some(mut watch) =
             self.retry_until_ok(|| clerk.watch(Keys::prefix("account/"), Some(after))).await
@@ -170,8 +171,8 @@ impl RecipeWorkloads {
     }
 
     /// Increments a counter by read and write, so that only the lock prevents lost updates.
-    async fn lock(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(lease) = self.retry_until_ok(|| clerk.lease(SECOND)).await else { return Ok(()) };
+    async fn count_under_lock(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(lease) = self.retry_until_ok(|| clerk.lease(DEADLINE_AND_TTL)).await else { return Ok(()) };
         while self.pause_and_is_running().await {
             let Ok(lock) = lease.lock("lock").await else { continue };
             let Ok(found) = clerk.get("counter").await else { continue };
@@ -205,8 +206,8 @@ impl RecipeWorkloads {
     }
 
     /// One of three contenders for a semaphore with two permits.
-    async fn permit(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(lease) = self.retry_until_ok(|| clerk.lease(SECOND)).await else { return Ok(()) };
+    async fn contend_for_permits(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(lease) = self.retry_until_ok(|| clerk.lease(DEADLINE_AND_TTL)).await else { return Ok(()) };
         while self.pause_and_is_running().await {
             let Ok(permit) = lease.permit("permits", 2).await else { continue };
             let Ok(line) = clerk.scan(Scan::prefix("permits/")).await else { continue };
@@ -223,8 +224,8 @@ impl RecipeWorkloads {
     }
 
     /// Deletes a registration's key repeatedly, and waits for it to be recreated.
-    async fn register(&self, clerk: &Clerk) -> Result<(), Problem> {
-        let Some(here) = self.retry_until_ok(|| clerk.register("here", "", SECOND)).await else {
+    async fn check_registration(&self, clerk: &Clerk) -> Result<(), Problem> {
+        let Some(here) = self.retry_until_ok(|| clerk.register("here", "", DEADLINE_AND_TTL)).await else {
             return Ok(());
         };
         while self.pause_and_is_running().await {
@@ -240,15 +241,19 @@ impl RecipeWorkloads {
     async fn check_key_expiry(&self, clerk: &Clerk) -> Result<(), Problem> {
         while self.pause_and_is_running().await {
             let called = Instant::now();
-            if self.commit(clerk, Transaction::new().put_for("brief", "", SECOND)).await?.is_none() {
+            if self.commit(clerk, Transaction::new().put_for("brief", "", DEADLINE_AND_TTL)).await?.is_none()
+            {
                 continue;
             }
             while !matches!(clerk.get("brief").await, Ok(None)) {
                 sleep(PAUSE * 2).await;
             }
             // Log time counts whole milliseconds.
-            if called.elapsed() + Duration::from_millis(1) < SECOND {
-                return Err(format!("a key with a TTL of {SECOND:?} expired after {:?}", called.elapsed()));
+            if called.elapsed() + Duration::from_millis(1) < DEADLINE_AND_TTL {
+                return Err(format!(
+                    "a key with a TTL of {DEADLINE_AND_TTL:?} expired after {:?}",
+                    called.elapsed()
+                ));
             }
             self.observations().expiries += 1;
         }
@@ -261,7 +266,7 @@ impl RecipeWorkloads {
         loop {
             result = match result {
                 Ok(Transacted::Done { version, .. }) => return Ok(Some(version)),
-                Err(Error::Unknown(pending)) => pending.transacted(SECOND).await,
+                Err(Error::Unknown(pending)) => pending.transacted(DEADLINE_AND_TTL).await,
                 Err(error @ (Error::SessionExpired | Error::Undone(_))) => {
                     return Err(format!("a transaction: {error}"));
                 }

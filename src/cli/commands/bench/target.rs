@@ -69,13 +69,13 @@ impl Target {
     }
 
     /// Shuts down the embedded cluster, if there is one.
-    pub(super) async fn leave(self) -> Result<(), Failure> {
+    pub(super) async fn shut_down(self) -> Result<(), Failure> {
         let Self::Embedded(nodes, directory) = self else { return Ok(()) };
         // Followers first: the leader then has no target for a leadership transfer, and does not wait for one.
         for node in nodes.into_iter().rev() {
             node.shutdown().await.map_err(|fault| Failure::not_done(chain(&fault)))?;
         }
-        directory.leave(true);
+        directory.keep_or_delete(true);
         Ok(())
     }
 }

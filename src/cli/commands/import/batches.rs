@@ -4,14 +4,14 @@ use raftmap::lines::pairs::Pair;
 use raftmap::{Clerk, Compared, Condition, PutManyError, Transacted, Transaction};
 use tokio::task::JoinSet;
 
-use super::{Batch, Done};
+use super::{Batch, ImportCounts};
 
 /// Puts a batch concurrently. On failure, returns the first line whose pair may be missing, and the error.
 pub(super) async fn put_batch(
     clerk: &Clerk,
     batch: Batch,
     if_absent: bool,
-    done: &mut Done,
+    done: &mut ImportCounts,
 ) -> Result<(), (usize, raftmap::Error)> {
     let (mut plain, others): (Vec<Pair>, Vec<Pair>) =
         batch.into_values().partition(|pair| pair.ttl.is_none() && !if_absent);

@@ -13,7 +13,7 @@ const KEYS_MAX: usize = 250_000;
 type Hash = [u8; 16];
 
 #[derive(Default)]
-pub(super) struct Duplicates {
+pub(super) struct DuplicateKeys {
     /// For each key, its latest value and line.
     seen: BTreeMap<Hash, (Hash, usize)>,
     /// The lines that a later one replaces. They are not put, so `--if-absent` too stores a key's last value.
@@ -22,7 +22,7 @@ pub(super) struct Duplicates {
     first: Option<String>,
 }
 
-impl Duplicates {
+impl DuplicateKeys {
     /// Fails if `pair` gives a key a second value, and `format` does not say which of them counts.
     pub(super) fn check(&mut self, format: Format, pair: &Pair) -> Result<(), String> {
         let last_wins = match format {

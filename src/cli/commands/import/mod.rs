@@ -93,12 +93,12 @@ type Batch = BTreeMap<Vec<u8>, Pair>;
 struct Source {
     format: Format,
     input: TextReader,
-    /// See [`duplicates::Duplicates::replaced`].
+    /// See [`duplicates::DuplicateKeys::replaced`].
     replaced: BTreeSet<usize>,
 }
 
 #[derive(Default)]
-struct Done {
+struct ImportCounts {
     put: u64,
     /// Existing keys skipped because of `--if-absent`.
     kept: u64,
@@ -111,7 +111,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     let source = args.validate_and_reopen(&clerk, &mut versions).await?;
     let format = source.format;
     let (mut batches, end) = args.read_in_batches(source);
-    let mut done = Done::default();
+    let mut done = ImportCounts::default();
     let mut progress = Progress::new(StatusLine::new());
     let mut first = 1;
     while let Some(batch) = batches.recv().await {
@@ -154,7 +154,7 @@ pub(crate) async fn run(args: Args, style: Style) -> Outcome {
     }
     // If closing fails, the session expires.
     let _expires = clerk.close_session().await;
-    let Done { put, kept } = done;
+    let ImportCounts { put, kept } = done;
     let message = || match args.if_absent {
         true => format!("{put} pairs put, {kept} were there"),
         false => format!("{put} pairs put"),
@@ -234,7 +234,7 @@ impl Args {
 }
 
 /// Adds the progress so far to the failure of a partial import. `line` is where to resume.
-fn with_resume_hint(failure: Failure, done: &Done, line: Option<usize>) -> Failure {
+fn with_resume_hint(failure: Failure, done: &ImportCounts, line: Option<usize>) -> Failure {
     let there = done.put + done.kept;
     if there == 0 {
         return failure;

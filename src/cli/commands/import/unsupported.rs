@@ -2,11 +2,11 @@
 
 use raftmap::storage::Kind;
 
-const SPREADSHEET: &str = "is a spreadsheet: save its sheet as CSV UTF-8";
-const BINARY: &str =
+const SPREADSHEET_ADVICE: &str = "is a spreadsheet: save its sheet as CSV UTF-8";
+const BINARY_ADVICE: &str =
     "is binary, or text in UTF-32 or in UTF-16 without a byte order mark: save text as UTF-8";
-const YAML: &str = "is YAML: convert it to a JSON object, as with `yq -o json`";
-const TOML: &str =
+const YAML_ADVICE: &str = "is YAML: convert it to a JSON object, as with `yq -o json`";
+const TOML_ADVICE: &str =
     "is TOML or INI: convert it to a JSON object; --format env reads KEY=VALUE lines without sections";
 
 /// The first bytes of files that only `import` is given, and the message.
@@ -35,7 +35,7 @@ pub(super) fn advice_by_content(head: &[u8]) -> Option<String> {
     if head.starts_with(b"PK\x03\x04")
         && (has(b"xl/workbook") || has(b"xl/worksheets") || has(b"opendocument.spreadsheet"))
     {
-        return Some(SPREADSHEET.into());
+        return Some(SPREADSHEET_ADVICE.into());
     }
     let known =
         SIGNATURES.iter().find(|(bytes, _)| head.starts_with(bytes)).map(|(_, message)| (*message).into());
@@ -45,14 +45,14 @@ pub(super) fn advice_by_content(head: &[u8]) -> Option<String> {
     let is_wide = head.iter().take(4).any(|byte| *byte == 0);
     known
         .or_else(|| advice_by_kind(&Kind::of_head(head)))
-        .or_else(|| (is_binary || is_wide).then(|| BINARY.into()))
+        .or_else(|| (is_binary || is_wide).then(|| BINARY_ADVICE.into()))
 }
 
 /// The same for a file whose name, in lower case, promises a format with another grammar.
 pub(super) fn advice_by_file_name(name: &str) -> Option<&'static str> {
     match name.rsplit_once('.')?.1 {
-        "yaml" | "yml" => Some(YAML),
-        "toml" | "ini" => Some(TOML),
+        "yaml" | "yml" => Some(YAML_ADVICE),
+        "toml" | "ini" => Some(TOML_ADVICE),
         _ => None,
     }
 }
@@ -66,9 +66,9 @@ pub(super) fn advice_by_first_line(line: &str) -> Option<&'static str> {
     let section = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
     let mapping = line.split_once(": ").map(|(key, _)| key).or(line.strip_suffix(':'));
     if section.is_some_and(|name| is_name(name.trim_matches(['[', ']']))) {
-        Some(TOML)
+        Some(TOML_ADVICE)
     } else if line == "---" || mapping.is_some_and(is_name) {
-        Some(YAML)
+        Some(YAML_ADVICE)
     } else {
         line.starts_with('<').then_some("is XML or HTML: convert it to CSV or to a JSON object")
     }

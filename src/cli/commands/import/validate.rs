@@ -8,7 +8,7 @@ use std::path::Path;
 use raftmap::lines::pairs::Pair;
 use raftmap::{Clerk, Limits};
 
-use super::duplicates::Duplicates;
+use super::duplicates::DuplicateKeys;
 use super::formats::{self, FileSummary, Format};
 use super::versions::{LogAdvancer, insert_version};
 use super::{Args, Source};
@@ -18,7 +18,12 @@ use crate::cli::terminal::progress::{Progress, StatusLine};
 
 impl Args {
     /// Copies a pipe to a temporary file. `None`: its pairs are to be put as they arrive.
-    fn spool(&self, format: Format, head: &[u8], rest: &mut TextReader) -> Result<Option<File>, Failure> {
+    fn spool_pipe(
+        &self,
+        format: Format,
+        head: &[u8],
+        rest: &mut TextReader,
+    ) -> Result<Option<File>, Failure> {
         if format == Format::Jsonl && (self.empty_values || !formats::may_have_only_keys(head)) {
             return Ok(None);
         }
@@ -44,7 +49,7 @@ impl Args {
         let head = formats::read_head(&mut input).map_err(unreadable)?;
         let format = Format::of(given, &self.file, &head).map_err(|why| self.invalid_input(why))?;
         let is_pipe = !self.file.is_file() || self.file == Path::new("-");
-        let copy = if is_pipe { self.spool(format, &head, &mut input)? } else { None };
+        let copy = if is_pipe { self.spool_pipe(format, &head, &mut input)? } else { None };
         if is_pipe && copy.is_none() {
             let input = Box::new(io::Cursor::new(head).chain(input));
             return Ok(Source { format, input, replaced: BTreeSet::new() });
@@ -60,8 +65,9 @@ impl Args {
             Err(raftmap::Error::Unsupported(_)) => Ok(Limits::WIDEST),
             limits => limits,
         };
-        let (input, mut duplicates) = (again().map_err(unreadable)?, Duplicates::default());
-        let checked = self.check(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
+        let (input, mut duplicates) = (again().map_err(unreadable)?, DuplicateKeys::default());
+        let checked =
+            self.validate_pairs(format, input, limits.as_ref().unwrap_or(&Limits::WIDEST), &mut duplicates);
         let (end, inserted) = checked?;
         limits?;
         versions.check_can_advance_to(inserted).await?;
@@ -70,12 +76,12 @@ impl Args {
     }
 
     /// Reads the whole file. Also returns the highest version in a key that was made by `insert`.
-    fn check(
+    fn validate_pairs(
         &self,
         format: Format,
         input: impl BufRead,
         limits: &Limits,
-        duplicates: &mut Duplicates,
+        duplicates: &mut DuplicateKeys,
     ) -> Result<(FileSummary, Option<u64>), Failure> {
         let (unit, mut progress, mut inserted) =
             (format.position_unit(), Progress::new(StatusLine::new()), None);

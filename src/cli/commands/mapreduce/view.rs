@@ -99,7 +99,7 @@ pub(super) fn jobs_table(jobs: &[Progress]) -> String {
 }
 
 pub(super) fn jobs_json(jobs: &[Progress]) -> Value {
-    json!({ "jobs": jobs.iter().map(object).collect::<Vec<_>>() })
+    json!({ "jobs": jobs.iter().map(job_json).collect::<Vec<_>>() })
 }
 
 fn stage_name(job: &Progress) -> &'static str {

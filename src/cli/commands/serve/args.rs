@@ -178,7 +178,7 @@ pub(in crate::cli) fn environment_variables() -> Vec<OsString> {
     command
         .get_arguments()
         .filter_map(|arg| arg.get_env().map(OsString::from))
-        .chain([systemd::SOCKET.into()])
+        .chain([systemd::SOCKET_VARIABLE.into()])
         .collect()
 }
 

@@ -101,7 +101,7 @@ pub(crate) async fn run(args: Args) -> Outcome {
         };
         report(&format!("stops at {why}"));
         systemd::notify_stopping();
-        return stop(node, report).await;
+        return shut_down_node(node, report).await;
     }
 }
 
@@ -138,7 +138,7 @@ fn is_marked_stale(dir: &Path) -> bool {
     raftmap::storage::forgot::words(&OsFs, dir).is_ok_and(|message| message.is_some())
 }
 
-async fn stop(node: Node, report: impl Fn(&str)) -> Outcome {
+async fn shut_down_node(node: Node, report: impl Fn(&str)) -> Outcome {
     match tokio::time::timeout(SHUTDOWN_TIMEOUT, node.shutdown()).await {
         Ok(Ok(())) => Ok(Exit::Done),
         Ok(Err(fault @ (Fault::Thread(_) | Fault::Network(_)))) => {

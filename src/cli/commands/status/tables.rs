@@ -28,7 +28,7 @@ pub(super) fn table_status_lines(rows: &[Row]) -> Vec<String> {
     for row in rows {
         let metrics = row.metrics();
         let (Ok(node), Some(tables)) = (&row.answer, metrics.tables()) else { continue };
-        body.push(cells(node.id.0, &metrics, &tables));
+        body.push(table_status_cells(node.id.0, &metrics, &tables));
         notes.extend(warnings(&tables).map(|what| format!("{}: {what}", row.address)));
     }
     let table = (!body.is_empty()).then(|| format!("\n{}\n", output::format_table(&HEADING, &body, 1)));
@@ -50,7 +50,7 @@ fn warnings(tables: &TableStatus) -> impl Iterator<Item = String> {
     damage.into_iter().chain(waits)
 }
 
-fn cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
+fn table_status_cells(id: u64, metrics: &Metrics, tables: &TableStatus) -> Vec<String> {
     let (memory, known) = (metrics.memory(), |bytes: Option<u64>| bytes.map_or("?".into(), format_bytes));
     let running = match tables.merges_running {
         0 => String::new(),

@@ -33,7 +33,7 @@ pub(super) fn table(rows: &[Row]) -> String {
     let body: Vec<Vec<String>> = rows
         .iter()
         .map(|row| match &row.answer {
-            Ok(node) => cells(row, node, leader, members),
+            Ok(node) => node_cells(row, node, leader, members),
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.expected(members).map_or("?".into(), |id| id.to_string());
@@ -85,7 +85,7 @@ pub(super) fn version_1_reason(rows: &[Row]) -> String {
     }
 }
 
-fn cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
+fn node_cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
     let seat = seat(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
     let filled =

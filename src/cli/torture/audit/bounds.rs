@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::POLL_INTERVAL;
 use crate::cli::torture::cluster::nodes::Nodes;
 use crate::cli::torture::large::excess_in_memory;
-use crate::cli::torture::settings::{BULK_DISK_MAX, LOG_MAX, MEMORY_MAX, disk_max};
+use crate::cli::torture::settings::{BULK_DISK_MAX, LOG_BYTES_MAX, MEMORY_BYTES_MAX, disk_bytes_max};
 use crate::cli::torture::stats::{Problem, RunStats};
 
 /// Checks each node's log, disk and memory usage against its bounds.
@@ -23,11 +23,13 @@ pub(crate) async fn check_resource_bounds(
     timeout: Duration,
     stats: &mut RunStats,
 ) -> Result<(), Problem> {
-    let disk_bound = disk_max(map_bytes) + if nodes.have_memory_limits() { BULK_DISK_MAX } else { 0 };
+    let disk_bound = disk_bytes_max(map_bytes) + if nodes.have_memory_limits() { BULK_DISK_MAX } else { 0 };
     for (id, status) in wait_for_all_statuses(nodes, timeout).await? {
         let log = status.raft_state_bytes;
-        if !stats.log.record_and_is_within(log, LOG_MAX) {
-            stats.add_problem(format!("node {id} keeps {log} bytes of log, above the bound of {LOG_MAX}"));
+        if !stats.log.record_and_is_within(log, LOG_BYTES_MAX) {
+            stats.add_problem(format!(
+                "node {id} keeps {log} bytes of log, above the bound of {LOG_BYTES_MAX}"
+            ));
         }
         let dir = nodes.directory(id);
         let disk =
@@ -38,10 +40,10 @@ pub(crate) async fn check_resource_bounds(
                 "node {id} takes {disk} bytes of disk, above the bound of {disk_bound}"
             ));
         }
-        let Some(memory) = nodes.pid(id).and_then(memory) else { continue };
-        if !stats.memory.record_and_is_within(memory, MEMORY_MAX) {
+        let Some(memory) = nodes.pid(id).and_then(peak_resident_bytes) else { continue };
+        if !stats.memory.record_and_is_within(memory, MEMORY_BYTES_MAX) {
             stats.add_problem(format!(
-                "node {id} took {memory} bytes of memory, above the bound of {MEMORY_MAX}"
+                "node {id} took {memory} bytes of memory, above the bound of {MEMORY_BYTES_MAX}"
             ));
         }
     }

@@ -113,12 +113,11 @@ impl Auditor {
         let mut operation = self.operation(Call::Get);
         let read = self.clerk.get_with_index(name).await;
         if let Ok((index, found)) = &read {
-            let (returned_ns, reply) = (self.shared.now(), outcomes::read_reply(found.as_ref()));
+            let (returned_ns, reply) = (self.shared.elapsed_ns(), outcomes::read_reply(found.as_ref()));
             operation.outcome = Outcome::Done { returned_ns, index: *index, reply };
         }
         let value = read.as_ref().ok().and_then(|(_, found)| Some(found.as_ref()?.value.to_vec()));
-        let written =
-            self.ledger.written(|| lines::line(&operation, name.as_bytes(), value.as_deref())).await;
+        let written = self.ledger.append(|| lines::line(&operation, name.as_bytes(), value.as_deref())).await;
         written.map_err(ledger_problem)?;
         read.map_err(|error| format!("cannot read {name} after healing: {error}"))?;
         Ok((operation, value.unwrap_or_default()))
@@ -131,9 +130,9 @@ impl Auditor {
             .await
             .map_err(ledger_problem)?;
         let written = self.clerk.write(Command::Delete { key: name.to_owned().into() }).await;
-        operation.outcome = outcomes::write_outcome(&written, self.shared.now());
+        operation.outcome = outcomes::write_outcome(&written, self.shared.elapsed_ns());
         self.ledger
-            .written(|| lines::line(&operation, name.as_bytes(), None))
+            .append(|| lines::line(&operation, name.as_bytes(), None))
             .await
             .map_err(ledger_problem)?;
         written.map(drop).map_err(|error| format!("cannot remove {name} after healing: {error}"))
@@ -142,7 +141,7 @@ impl Auditor {
     fn operation(&mut self, call: Call) -> Operation {
         self.number += 1;
         self.shared.audited.fetch_add(1, Ordering::Relaxed);
-        let invoked_ns = self.shared.now();
+        let invoked_ns = self.shared.elapsed_ns();
         let key = check::KeyId(0);
         Operation { client: self.id, number: self.number, key, call, invoked_ns, outcome: Outcome::Unknown }
     }

@@ -116,7 +116,7 @@ impl Nodes {
 
     /// Draws a node's `--memory` anew, if it has one.
     pub(crate) fn redraw_memory(&mut self, id: u64) {
-        self.memories.iter_mut().for_each(|memories| memories.renew(id));
+        self.memories.iter_mut().for_each(|memories| memories.redraw(id));
     }
 
     /// A second set of nodes, as many as these and with their settings, at new addresses and with `--join`. The new nodes know

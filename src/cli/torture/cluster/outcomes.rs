@@ -32,7 +32,7 @@ pub(crate) fn write_outcome(result: &raftmap::Result<Written>, returned_ns: u64)
 /// Retries a write under its original request id until its outcome is known. `timeout` returns each attempt's timeout, or `None`
 /// to give up. Any other error leaves the outcome unknown, since the write was already sent, and is reported as an expired
 /// session.
-pub(crate) async fn resolve(
+pub(crate) async fn resolve_unknown(
     mut pending: Pending,
     mut timeout: impl FnMut() -> Option<Duration>,
 ) -> raftmap::Result<Written> {

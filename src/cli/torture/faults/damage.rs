@@ -11,7 +11,7 @@ use raftmap::storage::os::OsFs;
 use raftmap::storage::table::{TableName, cover};
 use tokio::time::{Instant, sleep};
 
-use super::{FaultInjector, Step};
+use super::{FaultInjector, FaultStep};
 use crate::cli::random::Random;
 use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
@@ -21,7 +21,7 @@ use crate::cli::torture::stats::Problem;
 /// The interval of checks whether the damage is repaired.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The most consecutive bytes that are flipped.
-const FLIPPED_MAX: u64 = 8;
+const FLIPPED_BYTES_MAX: u64 = 8;
 /// So many bytes at a table's end belong to its footer, which a start reads.
 const FOOTER_BYTES: u64 = 32;
 
@@ -67,7 +67,7 @@ impl DamagedTable {
         let length = file.metadata()?.len();
         let reach = if may_hit_footer && random.below(3) == 0 { FOOTER_BYTES.min(length) } else { length };
         let offset = length - reach + random.below(reach);
-        let mut bytes = vec![0; (1 + random.below(FLIPPED_MAX)).min(length - offset) as usize];
+        let mut bytes = vec![0; (1 + random.below(FLIPPED_BYTES_MAX)).min(length - offset) as usize];
         file.read_exact_at(&mut bytes, offset)?;
         bytes.iter_mut().for_each(|byte| *byte ^= 1 + random.below(255) as u8);
         file.write_all_at(&bytes, offset)?;
@@ -115,7 +115,7 @@ impl FaultInjector<'_> {
             let leader = Vec::from_iter(leader);
             self.kill(&leader).await?;
             self.active.insert(FaultKind::Kill);
-            self.schedule(Instant::now() + fault.duration / 2, Step::Start(leader));
+            self.schedule(Instant::now() + fault.duration / 2, FaultStep::Start(leader));
         }
         Ok(may_lose_member && has_victim)
     }
@@ -149,7 +149,7 @@ impl FaultInjector<'_> {
         let since = Instant::now();
         self.damage =
             Some(Damage { node, variant, table, log_bytes_before, since, is_found: false, wanted: None });
-        self.schedule(since + POLL_INTERVAL, Step::CheckRepaired);
+        self.schedule(since + POLL_INTERVAL, FaultStep::CheckRepaired);
         Ok(())
     }
 
@@ -166,7 +166,7 @@ impl FaultInjector<'_> {
         }
         if !is_over {
             self.damage = Some(damage);
-            return self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckRepaired);
+            return self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckRepaired);
         }
         self.active.remove(&FaultKind::Damage);
         if damage.is_found {

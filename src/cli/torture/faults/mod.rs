@@ -47,7 +47,7 @@ pub(crate) struct FaultInjector<'a> {
     /// The cycle's beginning.
     begun: Instant,
     /// Scheduled steps, ordered by time and then by insertion.
-    steps: BTreeMap<(Instant, u64), Step>,
+    steps: BTreeMap<(Instant, u64), FaultStep>,
     planned: u64,
     /// Nodes whose disk is full now.
     full: BTreeSet<u64>,
@@ -70,7 +70,7 @@ pub(crate) struct FaultInjector<'a> {
 }
 
 #[derive(Debug)]
-enum Step {
+enum FaultStep {
     Begin(PlannedFault),
     Start(Vec<u64>),
     Continue(Vec<u64>),
@@ -95,7 +95,7 @@ struct RecoveryKills {
 }
 
 /// Sleeps until `at`. Returns `true` early if a stop is requested.
-async fn is_stopped(stop: &mut watch::Receiver<Option<&'static str>>, at: Instant) -> bool {
+async fn sleep_unless_stopped(stop: &mut watch::Receiver<Option<&'static str>>, at: Instant) -> bool {
     timeout_at(at, stop.wait_for(Option::is_some)).await.is_ok()
 }
 
@@ -141,9 +141,9 @@ impl<'a> FaultInjector<'a> {
     ) -> Result<(), Problem> {
         self.begun = Instant::now();
         for fault in planned_faults {
-            self.schedule(self.begun + fault.at, Step::Begin(fault));
+            self.schedule(self.begun + fault.at, FaultStep::Begin(fault));
         }
-        self.schedule(self.begun, Step::CheckExits);
+        self.schedule(self.begun, FaultStep::CheckExits);
         let end = self.begun + length;
         while let Some(((at, _), step)) = self.steps.pop_first().filter(|((at, _), _)| *at < end) {
             if sleep_unless_stopped(stop, at).await {
@@ -175,7 +175,7 @@ impl<'a> FaultInjector<'a> {
         self.await_repaired().await
     }
 
-    fn schedule(&mut self, at: Instant, step: Step) {
+    fn schedule(&mut self, at: Instant, step: FaultStep) {
         self.planned += 1;
         self.steps.insert((at, self.planned), step);
     }
@@ -193,44 +193,44 @@ impl<'a> FaultInjector<'a> {
         Ok(())
     }
 
-    async fn step(&mut self, step: Step) -> Result<(), Problem> {
+    async fn step(&mut self, step: FaultStep) -> Result<(), Problem> {
         match step {
-            Step::Begin(fault) => self.begin(fault).await,
-            Step::Start(nodes) => {
+            FaultStep::Begin(fault) => self.begin(fault).await,
+            FaultStep::Start(nodes) => {
                 self.active.remove(&FaultKind::Kill);
                 self.start(&nodes)
             }
-            Step::Continue(nodes) => {
+            FaultStep::Continue(nodes) => {
                 self.active.remove(&FaultKind::Stop);
                 self.resume(&nodes)
             }
-            Step::Reconnect => {
+            FaultStep::Reconnect => {
                 self.active.remove(&FaultKind::Partition);
                 self.restore_links();
                 Ok(())
             }
-            Step::FreeDisks(nodes) => {
+            FaultStep::FreeDisks(nodes) => {
                 // A partitioned or paused node does not notice a full disk, so the disk stays full until the node does.
                 if !self.have_all_noticed_full_disk(1).await {
-                    self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, Step::FreeDisks(nodes));
+                    self.schedule(Instant::now() + FULL_DISK_POLL_INTERVAL, FaultStep::FreeDisks(nodes));
                     return Ok(());
                 }
                 self.active.remove(&FaultKind::Disk);
                 self.free_disks(nodes).await
             }
-            Step::AwaitRecovery(recovering) => {
+            FaultStep::AwaitRecovery(recovering) => {
                 self.await_recovery(recovering);
                 Ok(())
             }
-            Step::EndRecovery(recovering) => self.end_recovery(recovering).await,
-            Step::RestartKilled(killed) => self.restart_and_await_catch_up(killed).await,
-            Step::CheckRebuilt => self.check_rebuilt().await,
-            Step::CheckRepaired => {
+            FaultStep::EndRecovery(recovering) => self.end_recovery(recovering).await,
+            FaultStep::RestartKilled(killed) => self.restart_and_await_catch_up(killed).await,
+            FaultStep::CheckRebuilt => self.check_rebuilt().await,
+            FaultStep::CheckRepaired => {
                 self.check_repaired().await;
                 Ok(())
             }
-            Step::CheckExits => {
-                self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckExits);
+            FaultStep::CheckExits => {
+                self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckExits);
                 Ok(())
             }
         }
@@ -264,7 +264,7 @@ impl<'a> FaultInjector<'a> {
             let leads = leader.map_or("no leader".into(), |leader| format!("{leader} leads"));
             self.shared.print_event(&format!("{fault} ({leads})"));
             // A failover that overlaps another fault is not measured.
-            let now = self.shared.now();
+            let now = self.shared.elapsed_ns();
             self.stats.leader_kills.iter_mut().for_each(|kill| kill.until = kill.until.min(now));
         }
         self.stats.begun += 1;
@@ -293,12 +293,12 @@ impl<'a> FaultInjector<'a> {
     fn postpone(&mut self, fault: PlannedFault) {
         if fault.is_periodic_kill {
             let later = |((at, number), step)| match step {
-                Step::Begin(_) => ((at + POSTPONE_DELAY, number), step),
+                FaultStep::Begin(_) => ((at + POSTPONE_DELAY, number), step),
                 _ => ((at, number), step),
             };
             self.steps = std::mem::take(&mut self.steps).into_iter().map(later).collect();
         }
-        self.schedule(Instant::now() + POSTPONE_DELAY, Step::Begin(fault));
+        self.schedule(Instant::now() + POSTPONE_DELAY, FaultStep::Begin(fault));
     }
 
     async fn begin_kills_in_recovery(&mut self, fault: PlannedFault) -> Result<(), Problem> {
@@ -314,11 +314,11 @@ impl<'a> FaultInjector<'a> {
         alone: bool,
         end: Instant,
     ) -> Result<(), Problem> {
-        let (victims, before) = (fault.victims(leader), self.shared.now());
+        let (victims, before) = (fault.victims(leader), self.shared.elapsed_ns());
         if self.kill(&victims).await? == victims.len() {
             self.count_if_on_target(fault.variant, leader);
         }
-        let after = self.shared.now();
+        let after = self.shared.elapsed_ns();
         let led = leader.is_some_and(|leader| victims.contains(&leader));
         self.stats.leaders_killed += u64::from(led);
         if alone && led && victims.len() == 1 {
@@ -326,7 +326,7 @@ impl<'a> FaultInjector<'a> {
         }
         match (fault.is_periodic_kill, victims.first()) {
             (true, Some(node)) => self.schedule_restart(*node, led, fault.duration),
-            _ => self.schedule(end, Step::Start(victims)),
+            _ => self.schedule(end, FaultStep::Start(victims)),
         }
         Ok(())
     }
@@ -341,7 +341,7 @@ impl<'a> FaultInjector<'a> {
             self.count_if_on_target(fault.variant, leader);
             self.paused_since = Some(Instant::now());
         }
-        self.schedule(end, Step::Continue(victims));
+        self.schedule(end, FaultStep::Continue(victims));
         Ok(())
     }
 
@@ -352,7 +352,7 @@ impl<'a> FaultInjector<'a> {
             true => self.network.cut(fault.cuts(leader)),
             false => self.network.set_conditions(fault.conditions),
         }
-        self.schedule(end, Step::Reconnect);
+        self.schedule(end, FaultStep::Reconnect);
     }
 
     fn begin_disk_full(
@@ -368,7 +368,7 @@ impl<'a> FaultInjector<'a> {
         self.disk_fault =
             fault.variant.has_target(leader).then(|| (fault.variant, victims.iter().copied().collect()));
         self.shared.set_large_values(true);
-        self.schedule(end, Step::FreeDisks(victims));
+        self.schedule(end, FaultStep::FreeDisks(victims));
         Ok(())
     }
 
@@ -458,7 +458,7 @@ impl<'a> FaultInjector<'a> {
         self.start(&[recovering.node])?;
         match recovering.uptimes.is_empty() {
             true => drop(self.active.remove(&FaultKind::Kill)),
-            false => self.schedule(Instant::now(), Step::AwaitRecovery(recovering)),
+            false => self.schedule(Instant::now(), FaultStep::AwaitRecovery(recovering)),
         }
         Ok(())
     }
@@ -468,10 +468,10 @@ impl<'a> FaultInjector<'a> {
     fn await_recovery(&mut self, mut recovering: RecoveryKills) {
         let now = Instant::now();
         if !self.nodes.holds_directory_lock(recovering.node) && self.nodes.is_running(recovering.node) {
-            return self.schedule(now + LOCK_POLL_INTERVAL, Step::AwaitRecovery(recovering));
+            return self.schedule(now + LOCK_POLL_INTERVAL, FaultStep::AwaitRecovery(recovering));
         }
         let after = recovering.uptimes.pop().unwrap_or_default();
-        self.schedule(now + after, Step::EndRecovery(recovering));
+        self.schedule(now + after, FaultStep::EndRecovery(recovering));
     }
 
     /// Kills the node. The fault counts once a kill lands after the directory was locked and before the node listened.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::{FaultInjector, POLL_INTERVAL, Step};
+use super::{FaultInjector, FaultStep, POLL_INTERVAL};
 use crate::cli::torture::catalogue::FaultKind;
 use crate::cli::torture::settings::SETTLE_TIMEOUT;
 use crate::cli::torture::stats::Problem;
@@ -29,7 +29,7 @@ impl FaultInjector<'_> {
         self.shared.print_event(&format!("killed node {node}{}", if led { " (leader)" } else { "" }));
         let at = Instant::now();
         let killed = KilledNode { node, at, down, leaderless: led, started: None, wanted: None };
-        self.schedule(at + POLL_INTERVAL, Step::RestartKilled(killed));
+        self.schedule(at + POLL_INTERVAL, FaultStep::RestartKilled(killed));
     }
 
     /// Restarts the node when due, and allows the next kill once the node has caught up.
@@ -65,7 +65,7 @@ impl FaultInjector<'_> {
                 return Err(format!("node {node} did not catch up within {SETTLE_TIMEOUT:?} of its restart"));
             }
         }
-        self.schedule(Instant::now() + POLL_INTERVAL, Step::RestartKilled(killed));
+        self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::RestartKilled(killed));
         Ok(())
     }
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use raftmap::{Clerk, ConnectOptions, MemberRole, Members};
 use tokio::time::{Instant, sleep};
 
-use super::{FaultInjector, Step};
+use super::{FaultInjector, FaultStep};
 use crate::cli::torture::catalogue::{FaultKind, FaultVariant};
 use crate::cli::torture::plan::PlannedFault;
 use crate::cli::torture::stats::Problem;
@@ -84,7 +84,7 @@ impl FaultInjector<'_> {
         told.map_err(|error| format!("cannot tell node {node} where the others are: {error}"))?;
         self.start(&[node])?;
         self.rebuild = Some(Rebuild { node, variant, since: Instant::now(), before });
-        self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckRebuilt);
+        self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckRebuilt);
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl FaultInjector<'_> {
             self.active.remove(&variant.kind());
             self.count_fault(variant);
         } else {
-            self.schedule(Instant::now() + POLL_INTERVAL, Step::CheckRebuilt);
+            self.schedule(Instant::now() + POLL_INTERVAL, FaultStep::CheckRebuilt);
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ impl Fixture {
     async fn new() -> Self {
         let dir = tempfile::tempdir().expect("temporary directory");
         let mut nodes = Nodes::new(dir.path(), 3).expect("ports");
-        let network = Network::between(&mut nodes, 1).await.expect("relays");
+        let network = Network::with_relays(&mut nodes, 1).await.expect("relays");
         Self { dir, nodes, network, shared: SharedState::new(), stats: RunStats::default() }
     }
 
@@ -88,19 +88,25 @@ async fn a_kill_in_recovery_counts_only_between_locking_the_directory_and_listen
             .restart_for_recovery_kill(RecoveryKills { node: 1, uptimes, cut_short: false })
             .expect("started");
         for _ in 0..3 {
-            let Some((_, Step::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
+            let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
                 panic!("no wait")
             };
             faults.await_recovery(recovering);
         }
         fake_directory_lock(faults.nodes, &dir);
-        let Some((_, Step::AwaitRecovery(recovering))) = faults.steps.pop_first() else { panic!("no wait") };
+        let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
+            panic!("no wait")
+        };
         faults.await_recovery(recovering);
-        let Some((_, Step::EndRecovery(recovering))) = faults.steps.pop_first() else { panic!("no end") };
+        let Some((_, FaultStep::EndRecovery(recovering))) = faults.steps.pop_first() else {
+            panic!("no end")
+        };
         fs::write(dir.join("node-1.log"), logged).expect("written");
         faults.end_recovery(recovering).await.expect("killed");
         assert_eq!(faults.stats.count_of_variant(FaultVariant::KillInRecovery), counted, "{logged}");
-        let Some((_, Step::AwaitRecovery(recovering))) = faults.steps.pop_first() else { panic!("no wait") };
+        let Some((_, FaultStep::AwaitRecovery(recovering))) = faults.steps.pop_first() else {
+            panic!("no wait")
+        };
         assert_eq!((recovering.uptimes.len(), recovering.cut_short), (1, counted == 1));
         fixture.nodes.kill_all().await;
     }
@@ -121,7 +127,7 @@ async fn postponing_a_periodic_kill_delays_the_later_kills_equally() {
         PlannedFault { is_periodic_kill: true, ..fault(FaultVariant::KillOne) },
         Instant::now() + Duration::from_secs(3_600),
     );
-    faults.schedule(at, Step::Begin(kill.clone()));
+    faults.schedule(at, FaultStep::Begin(kill.clone()));
     faults.postpone(kill);
     let times: Vec<Instant> = faults.steps.keys().map(|(at, _)| *at).collect();
     assert!(times.len() == 2 && times[0] < at && times[1] == at + POSTPONE_DELAY, "{times:?}");

@@ -1,8 +1,8 @@
 //! Operator mistakes, each played as a short script on real processes while the clients keep working.
 //!
-//! A mistake starts and ends with a healthy cluster and overlaps no other fault: during a partition, or with `--peers` on a majority
-//! of empty data directories, raftmap does not promise that no write is lost. Each script waits for evidence that its mistake took
-//! effect, so it either counts or fails the run. The clients' history is checked with the rest of the cycle.
+//! A mistake starts and ends with a healthy cluster and overlaps no other fault: during a partition, or with `--peers` on a
+//! majority of empty data directories, raftmap does not promise that no write is lost. Each script waits for evidence that its
+//! mistake took effect, so it either counts or fails the run. The clients' history is checked with the rest of the cycle.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use raftmap::restore::{self, AcceptLostWrites};
 use raftmap::{Clerk, ClusterUuid, ConnectOptions, NodeConfig, NodeOptions};
 
 pub(super) use self::runner::MistakeRunner;
-use self::runner::{cannot, remove, start};
+use self::runner::{error_context, remove, start};
 use super::catalogue::OperatorMistake;
 use super::cluster::nodes::{Nodes, PeerFlags};
 use super::stats::Problem;
@@ -19,9 +19,9 @@ use super::stats::Problem;
 mod runner;
 
 /// How long a mistake stays in place after taking effect. A rejected node dials several times in this period.
-const HOLD: Duration = Duration::from_secs(2);
+const HOLD_TIME: Duration = Duration::from_secs(2);
 /// Longer than a node's 5 s wait before a majority bootstraps, or before it stops because its peers are of another cluster.
-const HOLD_LONG: Duration = Duration::from_secs(6);
+const HOLD_TIME_LONG: Duration = Duration::from_secs(6);
 /// Written to the run's own cluster, before it is copied and after it has moved.
 const OWN_KEY: &str = "operator/own";
 /// Written to copies and other clusters only.
@@ -29,35 +29,35 @@ const FOREIGN_KEY: &str = "operator/foreign";
 
 impl MistakeRunner<'_> {
     /// Plays one mistake. `order` lists all nodes, the affected ones first.
-    async fn script(&mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
+    async fn play_script(&mut self, mistake: OperatorMistake, order: &[u64]) -> Result<(), Problem> {
         let (minority, majority) = (order.len() / 2, order.len() / 2 + 1);
         let first = |count: usize| order.get(..count).unwrap_or(order);
         match mistake {
-            OperatorMistake::Unmounted => self.unmounted(first(majority), order).await,
+            OperatorMistake::Unmounted => self.boot_without_volumes(first(majority), order).await,
             OperatorMistake::InitAgain => self.init_again().await,
-            OperatorMistake::CopyOne => self.copy_one(first(1)).await,
-            OperatorMistake::CopyAll => self.copy_all(order).await,
-            OperatorMistake::StrayNode => self.stray(first(1)).await,
-            OperatorMistake::ForeignVolume => self.foreign(first(minority)).await,
-            OperatorMistake::EditedCommandLines => self.edited_lines(order).await,
-            OperatorMistake::MoveAll => self.move_all(order).await,
-            OperatorMistake::TrialRestore => self.trial_restore(order).await,
-            OperatorMistake::DisksInTurn => self.disks_in_turn(first(majority)).await,
+            OperatorMistake::CopyOne => self.run_copy_of_one_member(first(1)).await,
+            OperatorMistake::CopyAll => self.run_copies_of_all_members(order).await,
+            OperatorMistake::StrayNode => self.run_stray_node(first(1)).await,
+            OperatorMistake::ForeignVolume => self.boot_with_foreign_volumes(first(minority)).await,
+            OperatorMistake::EditedCommandLines => self.edit_command_lines(order).await,
+            OperatorMistake::MoveAll => self.move_all_members(order).await,
+            OperatorMistake::TrialRestore => self.run_trial_restore(order).await,
+            OperatorMistake::DisksInTurn => self.replace_disks_in_turn(first(majority)).await,
         }
     }
 
     /// After a power cut a majority boots without its volumes, and the other nodes boot late. `init` runs throughout.
-    async fn unmounted(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
+    async fn boot_without_volumes(&mut self, majority: &[u64], all: &[u64]) -> Result<(), Problem> {
         self.kill(all).await?;
         self.unmount(majority).await?;
         self.nodes.set_peer_flags(majority, PeerFlags::Join);
-        for (nodes, hold) in [(majority, HOLD_LONG), (all, HOLD)] {
+        for (nodes, hold) in [(majority, HOLD_TIME_LONG), (all, HOLD_TIME)] {
             self.start(nodes)?;
             self.wait_until("the nodes listen", async |runner| {
                 nodes.iter().all(|id| runner.nodes.has_recovered(*id))
             })
             .await?;
-            self.hold(hold).await?;
+            self.hold_and_retry_init(hold).await?;
         }
         Ok(())
     }
@@ -66,7 +66,7 @@ impl MistakeRunner<'_> {
     async fn init_again(&mut self) -> Result<(), Problem> {
         let (one, other) = tokio::join!(self.nodes.init(self.timeout), self.nodes.init(self.timeout));
         for found in [one, other] {
-            let found = found.map_err(cannot("run init"))?;
+            let found = found.map_err(error_context("run init"))?;
             if found.created || Some(found.cluster_id) != self.stats.cluster_id {
                 return Err(format!("init did not find the cluster that exists: {found:?}"));
             }
@@ -75,7 +75,7 @@ impl MistakeRunner<'_> {
     }
 
     /// A member's machine is cloned, and the clone boots with the original's `--join` at another address.
-    async fn copy_one(&mut self, original: &[u64]) -> Result<(), Problem> {
+    async fn run_copy_of_one_member(&mut self, original: &[u64]) -> Result<(), Problem> {
         let mut copies = self.copy(original).await?;
         for id in original {
             let others = self.nodes.advertised().into_iter().filter(|(peer, _)| peer != id);
@@ -84,7 +84,7 @@ impl MistakeRunner<'_> {
                 .for_each(|(peer, at)| copies.set_peer_address(*id, peer, at));
         }
         self.start_extra_nodes(&mut copies, original).await?;
-        self.hold_undisturbed(HOLD).await?;
+        self.hold_undisturbed(HOLD_TIME).await?;
         self.wait_until("the copy is refused", async |_| {
             original.iter().all(|id| copies.has_logged(*id, "runs twice"))
         })
@@ -93,19 +93,19 @@ impl MistakeRunner<'_> {
     }
 
     /// A backup of all data directories is tried out at other addresses, and written to.
-    async fn copy_all(&mut self, all: &[u64]) -> Result<(), Problem> {
+    async fn run_copies_of_all_members(&mut self, all: &[u64]) -> Result<(), Problem> {
         let mut copies = self.copy(all).await?;
         copies.set_peer_flags(all, self.peer_flags);
         self.start_extra_nodes(&mut copies, all).await?;
-        let clerk = clerk_of(&copies)?.with_deadline(HOLD);
+        let clerk = clerk_of(&copies)?.with_deadline(HOLD_TIME);
         // Copies that have contacted their originals may refuse to serve, so the put may fail.
-        let (_served, held) = tokio::join!(clerk.put(FOREIGN_KEY, "copy"), self.hold_undisturbed(HOLD));
+        let (_served, held) = tokio::join!(clerk.put(FOREIGN_KEY, "copy"), self.hold_undisturbed(HOLD_TIME));
         held?;
         stop_copies(copies).await
     }
 
     /// A plain `serve` with a new data directory runs under a member's id, at that member's address.
-    async fn stray(&mut self, member: &[u64]) -> Result<(), Problem> {
+    async fn run_stray_node(&mut self, member: &[u64]) -> Result<(), Problem> {
         self.unmount(member).await?;
         self.nodes.set_peer_flags(member, PeerFlags::Alone);
         self.start_foreign_nodes(member)?;
@@ -114,15 +114,15 @@ impl MistakeRunner<'_> {
             member.iter().all(|id| is_fenced(runner, id))
         })
         .await?;
-        self.hold(HOLD).await?;
+        self.hold_and_retry_init(HOLD_TIME).await?;
         self.wait_for_acknowledged_write().await
     }
 
     /// A minority boots with the volumes of another cluster that has the same node ids.
-    async fn foreign(&mut self, minority: &[u64]) -> Result<(), Problem> {
+    async fn boot_with_foreign_volumes(&mut self, minority: &[u64]) -> Result<(), Problem> {
         let mut other = self.at_new_addresses()?;
         start(&mut other, &self.nodes.ids())?;
-        other.init(self.timeout).await.map_err(cannot("bootstrap another cluster"))?;
+        other.init(self.timeout).await.map_err(error_context("bootstrap another cluster"))?;
         self.put(&clerk_of(&other)?, FOREIGN_KEY).await?;
         let all_know = async |_: &mut Self| other.cluster_ids().await.len() == other.running_count();
         self.wait_until("the other cluster's members know its id", all_know).await?;
@@ -130,19 +130,19 @@ impl MistakeRunner<'_> {
         self.unmount(minority).await?;
         for id in minority {
             std::fs::rename(other.directory(*id), self.nodes.directory(*id))
-                .map_err(cannot("mount a volume"))?;
+                .map_err(error_context("mount a volume"))?;
         }
-        let before = self.contents(minority)?;
+        let before = self.directory_contents(minority)?;
         self.start_foreign_nodes(minority)?;
         let is_refused = |runner: &Self, id: &u64| runner.nodes.has_logged(*id, "another cluster");
         self.wait_until("the other cluster's nodes are refused", async |runner| {
             minority.iter().all(|id| is_refused(runner, id))
         })
         .await?;
-        self.hold(HOLD_LONG).await?;
+        self.hold_and_retry_init(HOLD_TIME_LONG).await?;
         self.wait_for_acknowledged_write().await?;
         self.kill(minority).await?;
-        match self.contents(minority)? {
+        match self.directory_contents(minority)? {
             after if after == before => Ok(()),
             after => Err(format!(
                 "the other cluster's id, last index and pairs were {before:?}, and are {after:?}"
@@ -151,7 +151,7 @@ impl MistakeRunner<'_> {
     }
 
     /// The members get different command lines in a rolling restart. Later all restart at once.
-    async fn edited_lines(&mut self, all: &[u64]) -> Result<(), Problem> {
+    async fn edit_command_lines(&mut self, all: &[u64]) -> Result<(), Problem> {
         for (id, peer_flags) in
             all.iter().zip([PeerFlags::Join, PeerFlags::Alone, PeerFlags::Peers].into_iter().cycle())
         {
@@ -162,8 +162,9 @@ impl MistakeRunner<'_> {
     }
 
     /// All members move to new addresses at once and take a write there. Then they move back, to where the clients are.
-    async fn move_all(&mut self, all: &[u64]) -> Result<(), Problem> {
-        let mut moved = self.nodes.at_new_addresses(self.nodes.root()).map_err(cannot("find addresses"))?;
+    async fn move_all_members(&mut self, all: &[u64]) -> Result<(), Problem> {
+        let mut moved =
+            self.nodes.at_new_addresses(self.nodes.root()).map_err(error_context("find addresses"))?;
         self.kill(all).await?;
         std::mem::swap(self.nodes, &mut moved);
         let written = async {
@@ -179,33 +180,36 @@ impl MistakeRunner<'_> {
     }
 
     /// `restore` is tried out on copies of all data directories, and its result is started elsewhere and written to.
-    async fn trial_restore(&mut self, all: &[u64]) -> Result<(), Problem> {
+    async fn run_trial_restore(&mut self, all: &[u64]) -> Result<(), Problem> {
         let value = self.put(&self.clerk()?, OWN_KEY).await?;
         let copies = self.copy(all).await?;
         let sources: Vec<PathBuf> = all.iter().map(|id| copies.directory(*id)).collect();
-        let mut trial =
-            copies.at_new_addresses(&copies.root().join("restored")).map_err(cannot("find addresses"))?;
+        let mut trial = copies
+            .at_new_addresses(&copies.root().join("restored"))
+            .map_err(error_context("find addresses"))?;
         let Some((id, address)) = all.first().and_then(|id| Some((*id, trial.address(*id)?))) else {
             return Ok(());
         };
         let options = NodeOptions::of(NodeConfig::new(id, trial.directory(id), address));
         let restoring =
             tokio::task::spawn_blocking(move || restore::look(&sources)?.restore(&options, AcceptLostWrites));
-        let restored = restoring.await.map_err(cannot("restore"))?.map_err(cannot("restore"))?;
+        let restored =
+            restoring.await.map_err(error_context("restore"))?.map_err(error_context("restore"))?;
         if Some(restored.cluster_id) == self.stats.cluster_id {
             return Err("the restored cluster has the id of its source".into());
         }
         trial.set_peer_flags(&[id], PeerFlags::Alone);
         self.start_extra_nodes(&mut trial, &[id]).await?;
-        let clerk = Clerk::connect(&[address], &ConnectOptions::default()).map_err(cannot("connect"))?;
+        let clerk =
+            Clerk::connect(&[address], &ConnectOptions::default()).map_err(error_context("connect"))?;
         self.check_value(&clerk, OWN_KEY, Some(&value)).await?;
         self.put(&clerk, FOREIGN_KEY).await?;
-        self.hold_undisturbed(HOLD).await?;
+        self.hold_undisturbed(HOLD_TIME).await?;
         stop_copies(trial).await
     }
 
     /// A script replaces the disks of a majority, each as soon as `tolerates` is above 0.
-    async fn disks_in_turn(&mut self, majority: &[u64]) -> Result<(), Problem> {
+    async fn replace_disks_in_turn(&mut self, majority: &[u64]) -> Result<(), Problem> {
         for id in majority {
             let may_fail = async |runner: &mut Self| {
                 runner.members().await.is_some_and(|members| members.tolerates > Some(0))
@@ -219,10 +223,10 @@ impl MistakeRunner<'_> {
     }
 
     /// The cluster id, the last index and the number of pairs in each of these nodes' data directories.
-    fn contents(&self, ids: &[u64]) -> Result<Vec<(Option<ClusterUuid>, u64, u64)>, Problem> {
+    fn directory_contents(&self, ids: &[u64]) -> Result<Vec<(Option<ClusterUuid>, u64, u64)>, Problem> {
         let look = |id: &u64| {
-            let found =
-                restore::look(&[self.nodes.directory(*id)]).map_err(cannot("read a data directory"))?;
+            let found = restore::look(&[self.nodes.directory(*id)])
+                .map_err(error_context("read a data directory"))?;
             Ok((found.cluster_id(), found.index(), found.pairs()))
         };
         ids.iter().map(look).collect()
@@ -231,7 +235,7 @@ impl MistakeRunner<'_> {
 
 /// A client that is given only these nodes' addresses.
 fn clerk_of(nodes: &Nodes) -> Result<Clerk, Problem> {
-    Clerk::connect(&nodes.addresses(), &ConnectOptions::default()).map_err(cannot("connect"))
+    Clerk::connect(&nodes.addresses(), &ConnectOptions::default()).map_err(error_context("connect"))
 }
 
 /// Kills the copies, and fails if contact with the originals made one of them exit or quarantine its log.

@@ -74,8 +74,8 @@ impl<'a> MistakeRunner<'a> {
         self.wait_until_serving().await?;
         self.shared.print_event(&format!("{}, order {order:?}", FaultVariant::Operator(mistake)));
         self.stats.begun += 1;
-        fs::create_dir_all(&self.scratch_dir).map_err(cannot("make a directory"))?;
-        let played = self.script(mistake, order).await;
+        fs::create_dir_all(&self.scratch_dir).map_err(error_context("make a directory"))?;
+        let played = self.play_script(mistake, order).await;
         played.and(self.revert().await)?;
         self.wait_until_serving().await?;
         self.check_value(&self.clerk()?, FOREIGN_KEY, None).await?;
@@ -92,9 +92,9 @@ impl<'a> MistakeRunner<'a> {
             let dir = self.nodes.directory(*id);
             if dir.exists() {
                 fs::rename(&dir, self.scratch_dir.join(format!("in-place-of-{id}")))
-                    .map_err(cannot("unmount a volume"))?;
+                    .map_err(error_context("unmount a volume"))?;
             }
-            fs::rename(self.volume(*id), dir).map_err(cannot("mount a volume"))?;
+            fs::rename(self.volume(*id), dir).map_err(error_context("mount a volume"))?;
         }
         self.nodes.set_peer_flags(&self.nodes.ids(), self.peer_flags);
         self.start(&unmounted)
@@ -110,7 +110,7 @@ impl MistakeRunner<'_> {
     pub(super) async fn kill(&mut self, ids: &[u64]) -> Result<(), Problem> {
         for id in ids {
             self.stats.processes_killed += u64::from(self.nodes.is_running(*id));
-            self.nodes.kill(*id).await.map_err(cannot("kill a node"))?;
+            self.nodes.kill(*id).await.map_err(error_context("kill a node"))?;
         }
         Ok(())
     }
@@ -139,7 +139,8 @@ impl MistakeRunner<'_> {
     pub(super) async fn unmount(&mut self, ids: &[u64]) -> Result<(), Problem> {
         self.kill(ids).await?;
         for id in ids {
-            fs::rename(self.nodes.directory(*id), self.volume(*id)).map_err(cannot("unmount a volume"))?;
+            fs::rename(self.nodes.directory(*id), self.volume(*id))
+                .map_err(error_context("unmount a volume"))?;
             self.unmounted.push(*id);
         }
         Ok(())
@@ -147,7 +148,7 @@ impl MistakeRunner<'_> {
 
     /// Nodes with other addresses and data directories. They are killed when they are dropped.
     pub(super) fn at_new_addresses(&self) -> Result<Nodes, Problem> {
-        self.nodes.at_new_addresses(&self.scratch_dir).map_err(cannot("find addresses"))
+        self.nodes.at_new_addresses(&self.scratch_dir).map_err(error_context("find addresses"))
     }
 
     /// Returns nodes [`elsewhere`](Self::elsewhere), where `ids` have a copy of their member's data directory. The members are
@@ -158,7 +159,7 @@ impl MistakeRunner<'_> {
         let frozen = signal(Signal::STOP);
         sleep(SIGSTOP_DELAY).await;
         let copied = ids.iter().try_for_each(|id| copy_files(&nodes.directory(*id), &copies.directory(*id)));
-        frozen.and(copied).and(signal(Signal::CONT)).map_err(cannot("copy a data directory"))?;
+        frozen.and(copied).and(signal(Signal::CONT)).map_err(error_context("copy a data directory"))?;
         // An original keeps its membership against a copy only while it is connected.
         self.wait_for_all_voters().await?;
         Ok(copies)
@@ -172,12 +173,12 @@ impl MistakeRunner<'_> {
 
     /// Writes a value that no earlier call wrote, and returns it.
     pub(super) async fn put(&self, clerk: &Clerk, key: &str) -> Result<String, Problem> {
-        let value = self.shared.now().to_string();
+        let value = self.shared.elapsed_ns().to_string();
         clerk
             .with_deadline(self.timeout)
             .put(key.to_owned(), value.clone())
             .await
-            .map_err(cannot("write"))?;
+            .map_err(error_context("write"))?;
         Ok(value)
     }
 
@@ -185,7 +186,7 @@ impl MistakeRunner<'_> {
     pub(super) fn clerk(&self) -> Result<Clerk, Problem> {
         let id = self.stats.cluster_id.ok_or("no node has reported a cluster id")?;
         let addresses: Vec<Address> = self.nodes.addresses().into_iter().map(Address::from).collect();
-        Clerk::connect_pinned(&addresses, &ConnectOptions::default(), id).map_err(cannot("connect"))
+        Clerk::connect_pinned(&addresses, &ConnectOptions::default(), id).map_err(error_context("connect"))
     }
 
     /// The membership according to the leader.
@@ -225,7 +226,7 @@ impl MistakeRunner<'_> {
 
     /// Keeps the current state for `time`, while a forgotten job runs `init` again. `init` may fail, but must not bootstrap a
     /// cluster.
-    pub(super) async fn hold(&mut self, time: Duration) -> Result<(), Problem> {
+    pub(super) async fn hold_and_retry_init(&mut self, time: Duration) -> Result<(), Problem> {
         let end = Instant::now() + time;
         if let Some(second) = self.nodes.init(time).await.ok().filter(|cluster| cluster.created) {
             return Err(format!("init has bootstrapped a second cluster, {}", second.cluster_id));
@@ -241,7 +242,7 @@ impl MistakeRunner<'_> {
             if let Some(id) = self.members().await.and_then(|members| self.node_at_wrong_address(&members)) {
                 return Err(format!("node {id} is listed at another address than its own"));
             }
-            self.hold(time / 4).await?;
+            self.hold_and_retry_init(time / 4).await?;
         }
         self.wait_until_serving().await
     }
@@ -293,7 +294,7 @@ impl MistakeRunner<'_> {
         value: Option<&str>,
     ) -> Result<(), Problem> {
         let (_, found) =
-            clerk.with_deadline(self.timeout).get_with_index(key).await.map_err(cannot("read"))?;
+            clerk.with_deadline(self.timeout).get_with_index(key).await.map_err(error_context("read"))?;
         let found = found.map(|found| String::from_utf8_lossy(&found.value).into_owned());
         match found.as_deref() == value {
             true => Ok(()),
@@ -303,12 +304,12 @@ impl MistakeRunner<'_> {
 }
 
 /// Returns a function that formats an error as "cannot `what`: cause".
-pub(super) fn cannot<E: Error>(what: &str) -> impl Fn(E) -> Problem {
+pub(super) fn error_context<E: Error>(what: &str) -> impl Fn(E) -> Problem {
     move |error| format!("cannot {what}: {}", chain(&error))
 }
 
 pub(super) fn start(nodes: &mut Nodes, ids: &[u64]) -> Result<(), Problem> {
-    ids.iter().try_for_each(|id| nodes.start(*id)).map_err(cannot("start a node"))
+    ids.iter().try_for_each(|id| nodes.start(*id)).map_err(error_context("start a node"))
 }
 
 pub(super) fn remove(dir: &Path) -> Result<(), Problem> {

@@ -141,9 +141,9 @@ impl Format {
             (_, Some(why)) if !env::is_assignment(first) => return Err(why),
             _ if ends(&[".env"]) || name.starts_with(".env") => Self::Env,
             _ if ends(&[".properties"]) => Self::Properties,
-            _ if env::begins(first) && !csv::has_sep_line_and_header(text) => Self::Env,
+            _ if env::looks_like_assignment(first) && !csv::has_sep_line_and_header(text) => Self::Env,
             _ if csv::has_header(text) => Self::Csv,
-            _ if other.is_none() && csv::begins(first) => Self::Csv,
+            _ if other.is_none() && csv::may_be_row(first) => Self::Csv,
             _ => other.map_or(Ok(Self::Jsonl), Err)?,
         })
     }

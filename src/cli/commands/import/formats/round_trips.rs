@@ -12,7 +12,7 @@ use super::*;
 
 const SEEDS: u64 = 300;
 /// The characters that are special in some format, and some plain text.
-const PIECES: &[&str] = &[
+const TEXT_PIECES: &[&str] = &[
     "a", "B", "n", "t", "0", "ö", "€", "😀", " ", "  ", "\t", "\n", "\r", "\r\n", "\"", "'", "`", "\\", "#",
     " #", "$", "${", "}", "{", "[", "=", ":", ",", ";", "|", "/", "-", "export ", "key", "\u{a0}",
     "\u{2028}",
@@ -34,7 +34,7 @@ impl Lcg {
     }
 
     fn text(&mut self) -> String {
-        (0..self.below(7)).map(|_| self.pick(PIECES)).collect()
+        (0..self.below(7)).map(|_| self.pick(TEXT_PIECES)).collect()
     }
 
     /// Some value is not empty, as etcd's format needs.

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cli::args::files;
-use crate::cli::commands::import::duplicates::Duplicates;
+use crate::cli::commands::import::duplicates::DuplicateKeys;
 
 /// Opens and reads a file as the command does. Also returns the notes.
 pub(super) fn read_pairs(
@@ -13,7 +13,7 @@ pub(super) fn read_pairs(
     let open = || files::decompress_and_decode(io::Cursor::new(bytes.to_vec())).unwrap();
     let given = options.layout.is_given().then_some(Format::Csv);
     let format = Format::of(given, name.as_ref(), &read_head(open()).unwrap())?;
-    let (mut pairs, mut duplicates) = (Vec::new(), Duplicates::default());
+    let (mut pairs, mut duplicates) = (Vec::new(), DuplicateKeys::default());
     let end = format
         .read(open(), options, &mut |pair| duplicates.check(format, &pair).map(|()| pairs.push(pair)))?;
     pairs.retain(|pair| !duplicates.replaced.contains(&pair.line));
