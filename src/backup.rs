@@ -32,15 +32,15 @@ use crate::kv::{Outline, Page, Restore, RestoreError, Scan, StateMachine};
 use crate::progress::Reporter;
 pub use crate::progress::{Progress, Step};
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
-use crate::source::{self, SourceError, Unread};
+use crate::source::{self, OpenSourceError, SourceError};
 use crate::wire::client::{Answer, Ask};
 
 /// Between two requests to a member that lags, or has too many backups in progress.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Attempts to find a member while the cluster id changes, which it does once on reaching cluster version 2.
-const TRIES_MAX: usize = 3;
+const ATTEMPTS_MAX: usize = 3;
 /// How long a server may take to report its status, at most: one that is down must not hold up a call without a deadline.
-const STATUS_MAX: Duration = Duration::from_secs(60);
+const STATUS_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
 /// A summary of a backup.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -109,11 +109,11 @@ impl BackupError {
     }
 }
 
-impl From<Unread> for BackupError {
-    fn from(error: Unread) -> Self {
+impl From<OpenSourceError> for BackupError {
+    fn from(error: OpenSourceError) -> Self {
         match error {
-            Unread::Source(error) => Self::Source(error),
-            Unread::Backup(error) => error.into(),
+            OpenSourceError::Source(error) => Self::Source(error),
+            OpenSourceError::Backup(error) => error.into(),
         }
     }
 }
@@ -150,7 +150,9 @@ pub async fn create(
     file: &Path,
     progress: impl FnMut(u64),
 ) -> Result<Backup, BackupError> {
-    take(servers, options, timeout, file, progress, Reporter::default()).await.map(|(backup, _)| backup)
+    create_from_servers(servers, options, timeout, file, progress, Reporter::default())
+        .await
+        .map(|(backup, _)| backup)
 }
 
 /// As [`create`], and also returns the source cluster's id, which the file lacks at cluster version 1.
@@ -162,10 +164,10 @@ pub async fn create_with_id(
     file: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    take(servers, options, timeout, file, drop, Reporter::to(progress)).await
+    create_from_servers(servers, options, timeout, file, drop, Reporter::to(progress)).await
 }
 
-async fn take(
+async fn create_from_servers(
     servers: &[SocketAddr],
     options: &ConnectOptions,
     timeout: Duration,
@@ -177,7 +179,7 @@ async fn take(
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
     let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
     let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
-    Ok((receive(held, output, timeout, received, progress).await?, cluster_id))
+    Ok((download_image(held, output, timeout, received, progress).await?, cluster_id))
 }
 
 impl Clerk {
@@ -205,7 +207,7 @@ impl Clerk {
     /// # Errors
     /// See [`BackupError`].
     pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
-        self.backing_up(file.as_ref().into(), Reporter::default()).await
+        self.create_backup_boxed(file.as_ref().into(), Reporter::default()).await
     }
 
     /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
@@ -217,12 +219,12 @@ impl Clerk {
         file: impl AsRef<Path>,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Backup, BackupError> {
-        self.backing_up(file.as_ref().into(), Reporter::to(progress)).await
+        self.create_backup_boxed(file.as_ref().into(), Reporter::to(progress)).await
     }
 
     /// Boxed, so that it is compiled in this crate.
     #[inline(never)]
-    fn backing_up(
+    fn create_backup_boxed(
         &self,
         file: PathBuf,
         progress: Reporter,
@@ -234,14 +236,14 @@ impl Clerk {
                 Some(node) => hold_in_process(self, node).await?,
                 None => hold_remotely(self).await?,
             };
-            receive(held, output, self.deadline(), drop, progress).await
+            download_image(held, output, self.deadline(), drop, progress).await
         })
     }
 }
 
 /// Writes the image to the file, part by part, and verifies it.
-async fn receive(
-    Held { mut member, image, header, configuration }: Held,
+async fn download_image(
+    HeldImage { mut member, image, header, configuration }: HeldImage,
     output: Output,
     timeout: Duration,
     mut received: impl FnMut(u64),
@@ -250,27 +252,27 @@ async fn receive(
     let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
     let (mut offset, mut last) = (0, false);
     while !last {
-        let answer = retrying(&mut member, Ask::Part { image, offset }, timeout).await?;
+        let answer = request_with_retries(&mut member, Ask::Part { image, offset }, timeout).await?;
         let Answer::Part { bytes, last: is_last } = answer else {
-            return Err(another(&answer).into());
+            return Err(unexpected_response(&answer).into());
         };
         (offset, last) = (offset + bytes.len() as u64, is_last);
-        writer = off_the_runtime(move || writer.write(&bytes).map(|()| writer)).await??;
+        writer = run_blocking_io(move || writer.write(&bytes).map(|()| writer)).await??;
         received(offset);
         progress.report(Step::Receiving, offset, None);
     }
     drop(member);
-    off_the_runtime(move || writer.publish()).await??;
+    run_blocking_io(move || writer.publish()).await??;
     let published = output.folder.join(file_name(header.position));
     let checked = published.clone();
-    let backup = off_the_runtime(move || Checked::read(&checked, &progress)).await??.backup();
-    output.name(&published)?;
+    let backup = run_blocking_io(move || Checked::read(&checked, &progress)).await??.backup();
+    output.rename_to_target(&published)?;
     Ok(backup)
 }
 
 /// The cluster that a client talks to, as its leader describes it.
 #[derive(Default)]
-struct Target {
+struct TargetCluster {
     /// `None`: the cluster version is 1, and the leader runs version 0.2.0 or earlier or knows no id.
     id: Option<ClusterUuid>,
     /// The index of its newest configuration.
@@ -280,8 +282,8 @@ struct Target {
     leader: Option<SocketAddr>,
 }
 
-impl Target {
-    async fn of(clerk: &Clerk) -> Result<Self, Error> {
+impl TargetCluster {
+    async fn discover(clerk: &Clerk) -> Result<Self, Error> {
         let members = match clerk.members().await {
             // Version 0.1.0 cannot list the members.
             Err(Error::Unsupported(_)) => return Ok(Self::default()),
@@ -297,7 +299,7 @@ impl Target {
     }
 
     /// The servers to ask, in order.
-    fn candidates(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
+    fn servers_in_order(&self, mut servers: Vec<SocketAddr>) -> Vec<SocketAddr> {
         if self.id.is_some() {
             // At cluster version 1 a follower on 0.2.0 or earlier cannot report the id, and it may be the only listed server.
             let leader = self.leader.filter(|leader| !servers.contains(leader));
@@ -310,20 +312,20 @@ impl Target {
     }
 
     /// Whether a snapshot with `configuration`, from a node that reported the cluster id `reported`, belongs to this cluster.
-    fn owns(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
-        match id_in(configuration) {
+    fn is_origin_of(&self, configuration: &[u8], reported: Option<ClusterUuid>) -> bool {
+        match cluster_id_in(configuration) {
             Some(id) => self.id == Some(id),
             None => self.id.is_none() || self.id == reported,
         }
     }
 }
 
-fn id_in(configuration: &[u8]) -> Option<ClusterUuid> {
+fn cluster_id_in(configuration: &[u8]) -> Option<ClusterUuid> {
     Configuration::decode(configuration).ok()?.cluster_id()
 }
 
 /// A point-in-time image of the map that a member keeps for this backup.
-struct Held {
+struct HeldImage {
     member: Source,
     /// The image's number on that member.
     image: u64,
@@ -345,34 +347,34 @@ impl Source {
         }
     }
 
-    async fn hold(mut self, at_least: Index, timeout: Duration) -> Result<Held, Error> {
-        match retrying(&mut self, Ask::Image { at_least }, timeout).await? {
-            Answer::Image { image, position, cluster, membership, configuration } => Ok(Held {
+    async fn request_image(mut self, at_least: Index, timeout: Duration) -> Result<HeldImage, Error> {
+        match request_with_retries(&mut self, Ask::Image { at_least }, timeout).await? {
+            Answer::Image { image, position, cluster, membership, configuration } => Ok(HeldImage {
                 member: self,
                 image,
                 header: Header { position, cluster, membership },
                 configuration,
             }),
-            other => Err(another(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
 
 /// Gives the endpoint with which to connect to a server.
-type Endpoints<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
+type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
 
 /// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
-async fn hold_in_process(clerk: &Clerk, node: OwnNode) -> Result<Held, Error> {
+async fn hold_in_process(clerk: &Clerk, node: OwnNode) -> Result<HeldImage, Error> {
     let at_least = Index(clerk.read_index().await?);
-    let held = Source::InProcess(node).hold(at_least, clerk.deadline()).await?;
-    match id_in(&held.configuration).zip(clerk.cluster_id()) {
+    let held = Source::InProcess(node).request_image(at_least, clerk.deadline()).await?;
+    match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
         Some((own, used)) if own != used => Err(Error::ClusterChanged),
         Some(_) | None => Ok(held),
     }
 }
 
 /// Gets an image from one of the servers that `clerk` knows.
-async fn hold_remotely(clerk: &Clerk) -> Result<Held, Error> {
+async fn hold_remotely(clerk: &Clerk) -> Result<HeldImage, Error> {
     // Tells why no server can be reached, which the lookups would hide.
     clerk.read_index().await?;
     let ((names, endpoint), mut servers) = (clerk.remote_servers(), Vec::new());
@@ -387,18 +389,18 @@ async fn hold_remotely(clerk: &Clerk) -> Result<Held, Error> {
 async fn hold_in_cluster(
     clerk: &Clerk,
     servers: &[SocketAddr],
-    endpoints: Endpoints<'_>,
+    endpoints: EndpointFactory<'_>,
     timeout: Duration,
-) -> Result<(Held, Option<ClusterUuid>), Error> {
-    for _ in 0..TRIES_MAX {
-        let target = Target::of(clerk).await?;
+) -> Result<(HeldImage, Option<ClusterUuid>), Error> {
+    for _ in 0..ATTEMPTS_MAX {
+        let target = TargetCluster::discover(clerk).await?;
         let at_least = Index(clerk.read_index().await?.max(target.configured_at));
         // A read index is valid only in the cluster that returned it.
-        if Target::of(clerk).await?.id != target.id {
+        if TargetCluster::discover(clerk).await?.id != target.id {
             continue;
         }
-        match hold(&target, servers, endpoints, timeout, at_least).await {
-            Err(_) if Target::of(clerk).await.is_ok_and(|now| now.id != target.id) => {}
+        match hold_on_first_member(&target, servers, endpoints, timeout, at_least).await {
+            Err(_) if TargetCluster::discover(clerk).await.is_ok_and(|now| now.id != target.id) => {}
             held => return Ok((held?, target.id)),
         }
     }
@@ -406,15 +408,15 @@ async fn hold_in_cluster(
 }
 
 /// The servers that respond: followers first, the one with the highest applied index at the front.
-async fn followers_first(
+async fn rank_servers_followers_first(
     servers: &[SocketAddr],
-    endpoints: Endpoints<'_>,
+    endpoints: EndpointFactory<'_>,
     timeout: Duration,
 ) -> Result<Vec<SocketAddr>, Error> {
     let (mut found, mut failed) = (Vec::new(), None);
     for server in servers {
         let status = async {
-            Conversation::begin(*server, endpoints(*server)?, timeout.min(STATUS_MAX))
+            Conversation::begin(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
                 .await?
                 .ask(Ask::Status)
                 .await
@@ -423,7 +425,7 @@ async fn followers_first(
             Ok(Answer::Status(status)) => {
                 found.push((status.role != "follower", Reverse(status.applied), *server))
             }
-            Ok(other) => failed = Some(another(&other)),
+            Ok(other) => failed = Some(unexpected_response(&other)),
             Err(error) => failed = Some(error),
         }
     }
@@ -435,22 +437,22 @@ async fn followers_first(
 }
 
 /// Gets an image from the first member of `target` that provides one.
-async fn hold(
-    target: &Target,
+async fn hold_on_first_member(
+    target: &TargetCluster,
     servers: &[SocketAddr],
-    endpoints: Endpoints<'_>,
+    endpoints: EndpointFactory<'_>,
     timeout: Duration,
     at_least: Index,
-) -> Result<Held, Error> {
+) -> Result<HeldImage, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
-    for server in target.candidates(followers_first(servers, endpoints, timeout).await?) {
+    for server in target.servers_in_order(rank_servers_followers_first(servers, endpoints, timeout).await?) {
         let begin = || async move { Conversation::begin(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
             let mut member = begin().await?;
             let reported = match member.ask(Ask::ClusterInfo).await {
                 Ok(Answer::ClusterInfo(info)) => info.cluster_id,
-                Ok(other) => return Err(another(&other)),
+                Ok(other) => return Err(unexpected_response(&other)),
                 // Versions up to 0.2.0 may close the connection after a request that they cannot decode.
                 Err(Error::Unsupported(_)) => {
                     member = begin().await?;
@@ -462,8 +464,8 @@ async fn hold(
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
-            let held = Source::Remote(member).hold(at_least, timeout).await?;
-            if target.owns(&held.configuration, reported) { Ok(held) } else { Err(foreign()) }
+            let held = Source::Remote(member).request_image(at_least, timeout).await?;
+            if target.is_origin_of(&held.configuration, reported) { Ok(held) } else { Err(foreign()) }
         };
         match held.await {
             Ok(held) => return Ok(held),
@@ -475,11 +477,11 @@ async fn hold(
 }
 
 /// Retries the request while the member is busy or lags.
-async fn retrying(member: &mut Source, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
+async fn request_with_retries(member: &mut Source, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
     let end = Countdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
-            Err(Error::Busy(_)) if !end.left().is_zero() => tokio::time::sleep(PAUSE).await,
+            Err(Error::Busy(_)) if !end.left().is_zero() => tokio::time::sleep(RETRY_DELAY).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
                     "other backups are running already, or the node is still catching up: try again",
@@ -490,12 +492,12 @@ async fn retrying(member: &mut Source, ask: Ask, timeout: Duration) -> Result<An
     }
 }
 
-fn another(answer: &Answer) -> Error {
+fn unexpected_response(answer: &Answer) -> Error {
     Error::Protocol(format!("unexpected response to a backup request: {answer:?}"))
 }
 
 /// Runs blocking disk I/O off the runtime's worker threads.
-async fn off_the_runtime<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+async fn run_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
     tokio::task::spawn_blocking(work).await.map_err(|_| Error::RuntimeEnded)
 }
 
@@ -510,7 +512,7 @@ struct Output {
 impl Output {
     async fn begin(file: &Path) -> Result<Self, BackupError> {
         let file = file.to_path_buf();
-        off_the_runtime(move || Self::create(file)).await?
+        run_blocking_io(move || Self::create(file)).await?
     }
 
     fn create(file: PathBuf) -> Result<Self, BackupError> {
@@ -526,7 +528,7 @@ impl Output {
         }
         let file = anchored(&file);
         name.push(".part-");
-        clear_dead(parent(&file), &name);
+        remove_abandoned_folders(parent(&file), &name);
         let random = OsFs.entropy().map_err(|source| failed(&file, source))?;
         name.push(format!("{:032x}", u128::from_le_bytes(random)));
         let folder = parent(&file).join(name);
@@ -536,7 +538,7 @@ impl Output {
     }
 
     /// Renames the finished snapshot to the target file, and syncs the directory.
-    fn name(&self, published: &Path) -> Result<(), BackupError> {
+    fn rename_to_target(&self, published: &Path) -> Result<(), BackupError> {
         let renamed = std::fs::rename(published, &self.file);
         let synced = renamed.and_then(|()| std::fs::File::open(parent(&self.file))?.sync_all());
         synced.map_err(|source| BackupError::Io { path: self.file.clone(), source })
@@ -545,7 +547,7 @@ impl Output {
 
 impl Drop for Output {
     fn drop(&mut self) {
-        clear(&self.folder);
+        remove_temp_folder(&self.folder);
     }
 }
 
@@ -554,7 +556,7 @@ fn parent(file: &Path) -> &Path {
 }
 
 /// Removes the leftovers of killed backups to the same file: folders whose lock is not held.
-fn clear_dead(parent: &Path, prefix: &OsStr) {
+fn remove_abandoned_folders(parent: &Path, prefix: &OsStr) {
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
         let folder = entry.path();
         let is_random = |rest: &[u8]| rest.len() == 32 && rest.iter().all(u8::is_ascii_hexdigit);
@@ -562,13 +564,13 @@ fn clear_dead(parent: &Path, prefix: &OsStr) {
             && folder.join(LOCK).exists()
             && let Ok(_lock) = OsFs.claim(&folder, Claim::Look)
         {
-            clear(&folder);
+            remove_temp_folder(&folder);
         }
     }
 }
 
 /// Removes a folder that holds only a backup's temporary files. A folder with any other content is left alone.
-fn clear(folder: &Path) {
+fn remove_temp_folder(folder: &Path) {
     let is_ours = |name: &str| name == LOCK || name.starts_with("tmp-") || parse_file_name(name).is_some();
     let Ok(entries) = std::fs::read_dir(folder) else { return };
     let names: Vec<_> = entries.flatten().map(|entry| entry.file_name()).collect();
@@ -621,11 +623,11 @@ impl Checked {
 
     fn read(file: &Path, progress: &Reporter) -> Result<Self, BackupError> {
         let (reader, mut restore) = (source::open_backup(file, progress)?, Restore::for_tables());
-        let mut has_read = progress.counting(Step::Reading, reader.content_len());
+        let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
-            restore.feed(&chunk.inspect(|chunk| has_read(chunk.len()))?).map_err(invalid(file))?;
+            restore.feed(&chunk.inspect(|chunk| has_read(chunk.len()))?).map_err(content_error(file))?;
         }
-        let outline = restore.finish_without_pairs().map_err(invalid(file))?;
+        let outline = restore.finish_without_pairs().map_err(content_error(file))?;
         let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
         // The TTLs come after the pairs, so matching them takes a second pass.
         if checked.outline.ttls() > 0 {
@@ -633,14 +635,14 @@ impl Checked {
                 with_ttl += u64::from(ttl.is_some());
                 Ok::<_, std::convert::Infallible>(())
             };
-            checked.pass(progress, count)?.unwrap_or_else(|never| match never {});
+            checked.visit_pairs(progress, count)?.unwrap_or_else(|never| match never {});
         }
-        checked.outline.check_ttls(with_ttl).map_err(invalid(file)).map(|()| checked)
+        checked.outline.check_ttls(with_ttl).map_err(content_error(file)).map(|()| checked)
     }
 
     /// The backup's summary.
     pub fn backup(&self) -> Backup {
-        summary(&self.reader, self.outline.pairs())
+        summarize(&self.reader, self.outline.pairs())
     }
 
     /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.
@@ -651,15 +653,15 @@ impl Checked {
         &self,
         visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        self.pass(&Reporter::default(), visit)
+        self.visit_pairs(&Reporter::default(), visit)
     }
 
-    fn pass<E>(
+    fn visit_pairs<E>(
         &self,
         progress: &Reporter,
         mut visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
-        let mut has_read = progress.counting(Step::Reading, self.reader.content_len());
+        let mut has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
         let (mut restore, mut visited) = (Restore::for_tables(), Ok(()));
         let mut chunks = self.reader.content();
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
@@ -669,18 +671,18 @@ impl Checked {
                 }
             };
             let chunk = chunk.inspect(|chunk| has_read(chunk.len()))?;
-            restore.feed_passing(&chunk, pass).map_err(invalid(&self.path))?;
+            restore.feed_passing(&chunk, pass).map_err(content_error(&self.path))?;
         }
         Ok(visited)
     }
 }
 
-fn invalid(file: &Path) -> impl Fn(RestoreError) -> BackupError {
+fn content_error(file: &Path) -> impl Fn(RestoreError) -> BackupError {
     |source| BackupError::Content { path: file.to_path_buf(), source }
 }
 
-fn summary(reader: &Reader, pairs: u64) -> Backup {
-    let (id, cluster_id) = (reader.id(), id_in(reader.roster()));
+fn summarize(reader: &Reader, pairs: u64) -> Backup {
+    let (id, cluster_id) = (reader.id(), cluster_id_in(reader.roster()));
     Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
 }
 
@@ -700,10 +702,10 @@ impl Contents {
         let reader = source::open_backup(file, &Reporter::default())?;
         let mut restore = Restore::new();
         for chunk in reader.content() {
-            restore.feed(&chunk?).map_err(invalid(file))?;
+            restore.feed(&chunk?).map_err(content_error(file))?;
         }
-        let map = restore.finish().map_err(invalid(file))?;
-        Ok(Self { backup: summary(&reader, map.len() as u64), map })
+        let map = restore.finish().map_err(content_error(file))?;
+        Ok(Self { backup: summarize(&reader, map.len() as u64), map })
     }
 
     /// The backup's summary.
@@ -746,7 +748,7 @@ mod tests {
         let (held, id) = hold_in_cluster(&clerk, &servers, &endpoint, timeout).await.unwrap();
         let expected = crate::admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
         assert!(expected.is_some());
-        assert_eq!((id, id_in(&held.configuration)), (expected, expected));
+        assert_eq!((id, cluster_id_in(&held.configuration)), (expected, expected));
         tokio::try_join!(ours.shutdown(), theirs.shutdown()).unwrap();
     }
 
@@ -789,20 +791,32 @@ mod tests {
             .encode()
             .unwrap()
         };
-        let (known, unknown) = (Target { id: Some(ours), ..Target::default() }, Target::default());
-        assert!(known.owns(&configuration(ours), None) && !known.owns(&configuration(theirs), None));
-        assert!(known.owns(&[], Some(ours)) && !known.owns(&[], Some(theirs)) && !known.owns(&[], None));
-        assert!(unknown.owns(&[], None) && !unknown.owns(&configuration(theirs), None));
+        let (known, unknown) =
+            (TargetCluster { id: Some(ours), ..TargetCluster::default() }, TargetCluster::default());
+        assert!(
+            known.is_origin_of(&configuration(ours), None)
+                && !known.is_origin_of(&configuration(theirs), None)
+        );
+        assert!(
+            known.is_origin_of(&[], Some(ours))
+                && !known.is_origin_of(&[], Some(theirs))
+                && !known.is_origin_of(&[], None)
+        );
+        assert!(unknown.is_origin_of(&[], None) && !unknown.is_origin_of(&configuration(theirs), None));
     }
 
     #[test]
     fn without_an_id_the_addresses_of_members_decide() {
         let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
-        let target = Target { members: vec![leader, follower], leader: Some(leader), ..Target::default() };
-        assert_eq!(target.candidates(vec![stranger, follower]), [follower]);
-        assert_eq!(target.candidates(vec![stranger]), [stranger], "a forwarded port");
-        let target = Target { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
-        assert_eq!(target.candidates(vec![stranger, follower]), [stranger, follower, leader]);
+        let target = TargetCluster {
+            members: vec![leader, follower],
+            leader: Some(leader),
+            ..TargetCluster::default()
+        };
+        assert_eq!(target.servers_in_order(vec![stranger, follower]), [follower]);
+        assert_eq!(target.servers_in_order(vec![stranger]), [stranger], "a forwarded port");
+        let target = TargetCluster { id: Some(ClusterUuid::from_bytes([1; 16])), ..target };
+        assert_eq!(target.servers_in_order(vec![stranger, follower]), [stranger, follower, leader]);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use thiserror::Error;
 pub(crate) const MESSAGE_MAX: usize = 64 * 1024 * 1024;
 
 /// The initial buffer capacity. Most messages fit, which avoids repeated reallocation.
-const ROOM: usize = 128;
+const INITIAL_CAPACITY: usize = 128;
 
 /// Why encoding or decoding failed.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -59,7 +59,7 @@ pub enum CodecError {
 
 /// Encodes `value` in at most `limit` bytes.
 pub(crate) fn encode<T: Serialize>(value: &T, limit: usize) -> Result<Vec<u8>, CodecError> {
-    let mut out = Vec::with_capacity(ROOM);
+    let mut out = Vec::with_capacity(INITIAL_CAPACITY);
     encode_into(value, &mut out, limit)?;
     Ok(out)
 }
@@ -113,13 +113,13 @@ pub(crate) fn decode<'de, T>(bytes: &'de [u8], limit: usize) -> Result<T, CodecE
 where
     T: Serialize + Deserialize<'de>,
 {
-    let value = decode_any_spelling(bytes, limit)?;
-    check_spelling(&value, bytes)?;
+    let value = decode_non_canonical(bytes, limit)?;
+    check_canonical(&value, bytes)?;
     Ok(value)
 }
 
 /// As [`decode`], without encoding the value again to compare: for bytes that are neither stored nor hashed.
-pub(crate) fn decode_any_spelling<'de, T: Deserialize<'de>>(
+pub(crate) fn decode_non_canonical<'de, T: Deserialize<'de>>(
     bytes: &'de [u8],
     limit: usize,
 ) -> Result<T, CodecError> {
@@ -130,15 +130,15 @@ pub(crate) fn decode_any_spelling<'de, T: Deserialize<'de>>(
     // bincode limits memory rather than bytes read (a one-byte integer counts as up to 16), and its limit is a compile-time
     // constant. Each size class allows 16 bytes of memory per byte of its longest message.
     match length {
-        0..=0xFFF => decode_within::<T, 0x1_0000>(bytes),
-        0x1000..=0xF_FFFF => decode_within::<T, 0x100_0000>(bytes),
-        _ => decode_within::<T, { 16 * MESSAGE_MAX }>(bytes),
+        0..=0xFFF => decode_with_memory_limit::<T, 0x1_0000>(bytes),
+        0x1000..=0xF_FFFF => decode_with_memory_limit::<T, 0x100_0000>(bytes),
+        _ => decode_with_memory_limit::<T, { 16 * MESSAGE_MAX }>(bytes),
     }
 }
 
 /// Refuses non-canonical encodings, such as a small number in a long varint, or a set out of order or with duplicates.
-fn check_spelling<T: Serialize>(value: &T, bytes: &[u8]) -> Result<(), CodecError> {
-    let same = bincode::serde::encode_into_writer(value, Expected(bytes), config::standard());
+fn check_canonical<T: Serialize>(value: &T, bytes: &[u8]) -> Result<(), CodecError> {
+    let same = bincode::serde::encode_into_writer(value, ComparingWriter(bytes), config::standard());
     same.map_err(|_| CodecError::Malformed {
         length: bytes.len(),
         detail: "not the canonical encoding".into(),
@@ -146,16 +146,18 @@ fn check_spelling<T: Serialize>(value: &T, bytes: &[u8]) -> Result<(), CodecErro
 }
 
 /// A writer that accepts only these bytes, comparing without copying.
-struct Expected<'a>(&'a [u8]);
+struct ComparingWriter<'a>(&'a [u8]);
 
-impl Writer for Expected<'_> {
+impl Writer for ComparingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
         self.0 = self.0.strip_prefix(bytes).ok_or(EncodeError::Other("another spelling"))?;
         Ok(())
     }
 }
 
-fn decode_within<'de, T: Deserialize<'de>, const MEMORY: usize>(bytes: &'de [u8]) -> Result<T, CodecError> {
+fn decode_with_memory_limit<'de, T: Deserialize<'de>, const MEMORY: usize>(
+    bytes: &'de [u8],
+) -> Result<T, CodecError> {
     let decoded = bincode::serde::borrow_decode_from_slice(bytes, config::standard().with_limit::<MEMORY>());
     let (value, read) =
         decoded.map_err(|error| CodecError::Malformed { length: bytes.len(), detail: error.to_string() })?;
@@ -237,12 +239,12 @@ where
     T: Deserialize<'de>,
     D: Deserializer<'de>,
 {
-    deserializer.deserialize_seq(Elements::<T, MAX>(PhantomData))
+    deserializer.deserialize_seq(BoundedVecVisitor::<T, MAX>(PhantomData))
 }
 
-struct Elements<T, const MAX: usize>(PhantomData<T>);
+struct BoundedVecVisitor<T, const MAX: usize>(PhantomData<T>);
 
-impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for Elements<T, MAX> {
+impl<'de, T: Deserialize<'de>, const MAX: usize> Visitor<'de> for BoundedVecVisitor<T, MAX> {
     type Value = Vec<T>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -15,7 +15,7 @@ use crate::node::stop::chain;
 use crate::node::{Node, StartError};
 
 /// How long [`local_cluster`] waits for each node.
-pub(crate) const READY: Duration = Duration::from_secs(60);
+pub(crate) const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Starts `nodes` members on free loopback ports, in the directories `1`, `2`, … under `dir`, and waits until all serve.
 ///
@@ -27,7 +27,7 @@ pub async fn local_cluster(nodes: u64, dir: impl AsRef<Path>) -> Result<Vec<Node
         cluster.push(Node::start(config).await?);
     }
     for node in &cluster {
-        node.wait_ready(READY).await.map_err(not_ready)?;
+        node.wait_ready(READY_TIMEOUT).await.map_err(not_ready_error)?;
     }
     Ok(cluster)
 }
@@ -42,7 +42,7 @@ pub(crate) fn local_configs(nodes: u64, dir: &Path) -> Result<Vec<NodeConfig>, S
     Ok(peers.iter().map(config).collect())
 }
 
-pub(crate) fn not_ready(error: impl std::error::Error) -> StartError {
+pub(crate) fn not_ready_error(error: impl std::error::Error) -> StartError {
     StartError::NotReady(chain(&error))
 }
 

@@ -8,7 +8,7 @@ use std::fmt::Write;
 
 /// Whether a character acts on a display instead of showing on it. Joiners are not among these: scripts and emoji need them.
 /// `page.js` has the same list.
-fn acts(character: char) -> bool {
+fn is_display_control(character: char) -> bool {
     character.is_control()
         || matches!(character,
             // Bidirectional marks, embeddings, overrides and isolates.
@@ -21,12 +21,12 @@ fn acts(character: char) -> bool {
 
 /// Text of any number of lines: line feeds and tabs stay.
 pub fn text(text: &str) -> Cow<'_, str> {
-    escaped(text, |character| acts(character) && !matches!(character, '\n' | '\t'))
+    escape_where(text, |character| is_display_control(character) && !matches!(character, '\n' | '\t'))
 }
 
 /// Text that must stay within one line or one cell.
 pub fn inline(text: &str) -> Cow<'_, str> {
-    escaped(text, acts)
+    escape_where(text, acts)
 }
 
 /// Like [`text`], with `\xHH` for each byte that is not UTF-8.
@@ -39,7 +39,7 @@ pub fn bytes(bytes: &[u8]) -> String {
     shown
 }
 
-fn escaped(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
+fn escape_where(text: &str, is_escaped: impl Fn(char) -> bool) -> Cow<'_, str> {
     if !text.contains(&is_escaped) {
         return text.into();
     }

@@ -65,7 +65,7 @@ impl Reporter {
     }
 
     /// For a step of `total_bytes`: a function that takes the length of each further piece.
-    pub(crate) fn counting(&self, step: Step, total_bytes: u64) -> impl FnMut(usize) + use<'_> {
+    pub(crate) fn byte_counter(&self, step: Step, total_bytes: u64) -> impl FnMut(usize) + use<'_> {
         let mut done_bytes = 0;
         move |bytes| {
             done_bytes += bytes as u64;
@@ -74,7 +74,7 @@ impl Reporter {
     }
 
     /// For a verification that knows its done and its total bytes.
-    pub(crate) fn verifying(&self) -> impl FnMut(u64, u64) + use<'_> {
+    pub(crate) fn verification_callback(&self) -> impl FnMut(u64, u64) + use<'_> {
         |done_bytes, total_bytes| self.report(Step::Verifying, done_bytes, Some(total_bytes))
     }
 }

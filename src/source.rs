@@ -15,7 +15,7 @@ use raftmap_storage::snapshot::{Arriving, Reader, SnapshotError};
 use crate::progress::{Reporter, Step};
 
 /// Bytes at the end of a stream that are not verified yet. A short stream is so seen whole, which tells more of what it is.
-const UNVERIFIED_MAX: u64 = 16 << 20;
+const UNVERIFIED_BYTES_MAX: u64 = 16 << 20;
 
 /// Why something that was given as a backup was not read as one. It is not known to be damaged.
 #[derive(Debug, thiserror::Error)]
@@ -75,7 +75,7 @@ pub enum SourceError {
 
 /// Why a source gave no reader.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum Unread {
+pub(crate) enum OpenSourceError {
     #[error(transparent)]
     Source(#[from] SourceError),
     /// It is a backup, and fails a check.
@@ -84,7 +84,7 @@ pub(crate) enum Unread {
 }
 
 /// What a source turned out to be.
-pub(crate) enum Identified {
+pub(crate) enum IdentifiedSource {
     /// A backup file, a directory that may hold a log, or nothing: the caller opens it by its path.
     InPlace(Option<Kind>),
     /// The backup in a stream, complete and verified.
@@ -92,38 +92,48 @@ pub(crate) enum Identified {
 }
 
 /// Finds out what `path` is, and receives it if it is a stream.
-pub(crate) fn identify(fs: &impl Fs, path: &Path, progress: &Reporter) -> Result<Identified, Unread> {
-    match fs.identify(path).map_err(|source| unreadable(path, source))? {
+pub(crate) fn identify(
+    fs: &impl Fs,
+    path: &Path,
+    progress: &Reporter,
+) -> Result<IdentifiedSource, OpenSourceError> {
+    match fs.identify(path).map_err(|source| read_error(path, source))? {
         kind @ (None | Some(Kind::Backup | Kind::Snapshot | Kind::DataDirectory | Kind::Directory)) => {
-            Ok(Identified::InPlace(kind))
+            Ok(IdentifiedSource::InPlace(kind))
         }
-        Some(Kind::Stream | Kind::Gzip) => Ok(Identified::Received(receive(path, progress)?.into())),
-        Some(kind) => Err(other_kind(path, kind, false)),
+        Some(Kind::SourceStream | Kind::Gzip) => {
+            Ok(IdentifiedSource::Received(receive_stream(path, progress)?.into()))
+        }
+        Some(kind) => Err(other_kind_error(path, kind, false)),
     }
 }
 
 /// Opens and verifies a backup.
-pub(crate) fn open_backup(path: &Path, progress: &Reporter) -> Result<Reader, Unread> {
+pub(crate) fn open_backup(path: &Path, progress: &Reporter) -> Result<Reader, OpenSourceError> {
     match identify(&OsFs, path, progress)? {
-        Identified::InPlace(Some(kind)) if kind.is_directory() => Err(other_kind(path, kind, false)),
-        Identified::InPlace(_) => Ok(Reader::open_file_with_progress(&OsFs, path, progress.verifying())?),
-        Identified::Received(reader) => Ok(*reader),
+        IdentifiedSource::InPlace(Some(kind)) if kind.is_directory() => {
+            Err(other_kind_error(path, kind, false))
+        }
+        IdentifiedSource::InPlace(_) => {
+            Ok(Reader::open_file_with_progress(&OsFs, path, progress.verification_callback())?)
+        }
+        IdentifiedSource::Received(reader) => Ok(*reader),
     }
 }
 
-fn receive(path: &Path, progress: &Reporter) -> Result<Reader, Unread> {
-    let input = open_stream(path).map_err(|source| unreadable(path, source))?;
+fn receive_stream(path: &Path, progress: &Reporter) -> Result<Reader, OpenSourceError> {
+    let input = open_stream(path).map_err(|source| read_error(path, source))?;
     if input.is_terminal() {
         return Err(SourceError::Terminal { path: path.into() }.into());
     }
     let dir = std::env::temp_dir();
     // A tenth is left to the other programs that need the directory.
     let room = OsFs.available_space(&dir).map_or(u64::MAX, |free| free - free / 10);
-    Stream::new(path, input)?.spool(&dir, room, progress)
+    SourceStream::new(path, input)?.spool_to_temp_file(&dir, room, progress)
 }
 
 /// A source that is read in order, and decompressed if need be.
-struct Stream<'a> {
+struct SourceStream<'a> {
     path: &'a Path,
     input: Box<dyn Read + 'a>,
     gzipped: bool,
@@ -131,9 +141,9 @@ struct Stream<'a> {
     piece: Vec<u8>,
 }
 
-impl<'a> Stream<'a> {
+impl<'a> SourceStream<'a> {
     /// Reads the first piece.
-    fn new(path: &'a Path, input: impl Read + 'a) -> Result<Self, Unread> {
+    fn new(path: &'a Path, input: impl Read + 'a) -> Result<Self, OpenSourceError> {
         let mut stream = Self { path, input: Box::new(input), gzipped: false, piece: Vec::new() };
         stream.read_piece()?;
         if Kind::of_head(&stream.piece) == Kind::Gzip {
@@ -151,18 +161,23 @@ impl<'a> Stream<'a> {
             Err(source) if self.gzipped && source.raw_os_error().is_none() => {
                 Err(SourceError::Gzip { path: self.path.into(), source })
             }
-            Err(source) => Err(unreadable(self.path, source)),
+            Err(source) => Err(read_error(self.path, source)),
         }
     }
 
     /// Copies the stream to a file of at most `room` bytes in `dir`, and verifies that.
-    fn spool(mut self, dir: &Path, room: u64, progress: &Reporter) -> Result<Reader, Unread> {
+    fn spool_to_temp_file(
+        mut self,
+        dir: &Path,
+        room: u64,
+        progress: &Reporter,
+    ) -> Result<Reader, OpenSourceError> {
         let (path, gzipped) = (self.path, self.gzipped);
         let no_room = |source| SourceError::Spool { path: path.into(), dir: dir.into(), source };
         let begins_as = Kind::of_head(&self.piece);
         // The start of a backup may be damaged.
         if !matches!(begins_as, Kind::Backup | Kind::Unknown) {
-            return Err(other_kind(path, begins_as, gzipped));
+            return Err(other_kind_error(path, begins_as, gzipped));
         }
         let file: OsFile = unnamed_file(dir).map_err(no_room)?;
         let (mut arriving, mut length) = (Arriving::new(path), 0);
@@ -174,24 +189,26 @@ impl<'a> Stream<'a> {
             write_all_at(&file, &self.piece, length).map_err(no_room)?;
             length = end;
             progress.report(Step::Receiving, length, None);
-            match arriving.verify_up_to(&file, length.saturating_sub(UNVERIFIED_MAX)) {
-                Err(_) if begins_as == Kind::Unknown => return Err(other_kind(path, begins_as, gzipped)),
+            match arriving.verify_up_to(&file, length.saturating_sub(UNVERIFIED_BYTES_MAX)) {
+                Err(_) if begins_as == Kind::Unknown => {
+                    return Err(other_kind_error(path, begins_as, gzipped));
+                }
                 verified => verified?,
             }
             self.read_piece()?;
         }
         match Kind::of_file(&file).map_err(no_room)? {
-            Kind::Backup => Ok(Reader::of_file_with_progress(file, path, progress.verifying())?),
-            kind => Err(other_kind(path, kind, gzipped)),
+            Kind::Backup => Ok(Reader::of_file_with_progress(file, path, progress.verification_callback())?),
+            kind => Err(other_kind_error(path, kind, gzipped)),
         }
     }
 }
 
-fn other_kind(path: &Path, kind: Kind, gzipped: bool) -> Unread {
+fn other_kind_error(path: &Path, kind: Kind, gzipped: bool) -> OpenSourceError {
     SourceError::OtherKind { path: path.into(), kind, gzipped }.into()
 }
 
-fn unreadable(path: &Path, source: io::Error) -> SourceError {
+fn read_error(path: &Path, source: io::Error) -> SourceError {
     SourceError::Read { path: path.into(), source }
 }
 
@@ -216,16 +233,22 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let (dir, path) = (temp.path(), Path::new("pipe"));
         let spool = |input: &mut dyn Read, room| {
-            Stream::new(path, input).unwrap().spool(dir, room, &Reporter::default())
+            SourceStream::new(path, input).unwrap().spool_to_temp_file(dir, room, &Reporter::default())
         };
-        let long = backup(dir, UNVERIFIED_MAX + 500_000);
-        let room = UNVERIFIED_MAX + (1 << 20);
+        let long = backup(dir, UNVERIFIED_BYTES_MAX + 500_000);
+        let room = UNVERIFIED_BYTES_MAX + (1 << 20);
         assert_eq!(spool(&mut &long[..], room).unwrap().id().length, long.len() as u64);
-        assert!(matches!(spool(&mut &long[..], 1 << 20), Err(Unread::Source(SourceError::Spool { .. }))));
+        assert!(matches!(
+            spool(&mut &long[..], 1 << 20),
+            Err(OpenSourceError::Source(SourceError::Spool { .. }))
+        ));
         let endless = spool(&mut long[..200_000].chain(io::repeat(0)), room);
-        assert!(matches!(endless, Err(Unread::Backup(SnapshotError::Damaged { .. }))), "{endless:?}");
+        assert!(
+            matches!(endless, Err(OpenSourceError::Backup(SnapshotError::Damaged { .. }))),
+            "{endless:?}"
+        );
         let zeros = spool(&mut io::repeat(0), room);
-        assert!(matches!(zeros, Err(Unread::Source(SourceError::OtherKind { .. }))), "{zeros:?}");
+        assert!(matches!(zeros, Err(OpenSourceError::Source(SourceError::OtherKind { .. }))), "{zeros:?}");
         assert_eq!(std::fs::read_dir(dir).unwrap().count(), 1);
     }
 }

@@ -53,7 +53,7 @@ impl Row {
     }
 
     /// The row of a member that is not at its address.
-    pub fn not_at(wrong: WrongAddress) -> Self {
+    pub fn at_wrong_address(wrong: WrongAddress) -> Self {
         let silent = Self::silent(wrong.address.clone(), format!("{}: {}", wrong.address, wrong.fault));
         Self { wrong_addresses: vec![wrong], ..silent }
     }
@@ -97,7 +97,7 @@ impl Row {
     }
 
     /// Seconds since the leader heard the member that is expected here, if it has in its term and that is a second or more.
-    pub fn silent_s(&self, members: &Members) -> Option<u64> {
+    pub fn seconds_since_heard(&self, members: &Members) -> Option<u64> {
         Some(members.get(self.expected(members)?)?.heard_ms? / 1_000).filter(|seconds| *seconds > 0)
     }
 
@@ -170,14 +170,14 @@ pub fn clusters(rows: &[Row]) -> BTreeMap<ClusterUuid, Vec<&str>> {
 }
 
 /// The node with the latest map: the leader, or else the one that has applied the most.
-pub fn freshest(rows: &[Row]) -> Option<&NodeStatus> {
+pub fn most_up_to_date(rows: &[Row]) -> Option<&NodeStatus> {
     leader(answered(rows))
         .or_else(|| answered(rows).filter(|node| node.applied.0 > 0).max_by_key(|node| node.applied))
 }
 
-/// The map's size and its quota, according to the [`freshest`] node. Releases before 0.3.0 do not report them.
+/// The map's size and its quota, according to the [`most_up_to_date`] node. Releases before 0.3.0 do not report them.
 pub fn usage(rows: &[Row]) -> Option<(u64, Option<u64>)> {
-    let node = freshest(rows)?;
+    let node = most_up_to_date(rows)?;
     let counters = &rows.iter().find(|row| row.answer.as_ref() == Ok(node))?.counters;
     Some((*counters.get("map_used_bytes_now")?, counters.get("map_quota_bytes_now").copied()))
 }
@@ -235,7 +235,7 @@ pub fn object(rows: &[Row]) -> Value {
         .iter()
         .map(|row| match &row.answer {
             Ok(node) => node_json(row, node, leader, members),
-            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.silent_s(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
+            Err(error) => json!({ "id": row.expected(members), "address": row.address, "reachable": row.is_refused, "error": error, "silent_s": row.seconds_since_heard(members), "cluster_id": row.cluster_id().map(|id| id.to_string()) }),
         })
         .collect();
     let ids: Vec<String> = clusters(rows).keys().map(ToString::to_string).collect();
@@ -251,8 +251,8 @@ pub fn object(rows: &[Row]) -> Value {
         "voters": level.map(|_| members.voters()),
         "tolerates": members.tolerates,
         "waits_for": members.waits_for,
-        "change": change(members),
-        "usage_from": freshest(rows).map(|node| node.id.0),
+        "change": membership_change_json(members),
+        "usage_from": most_up_to_date(rows).map(|node| node.id.0),
         "revoked": revoked_anywhere(rows),
         "used_bytes": usage(rows).map(|(used, _)| used),
         "quota_bytes": usage(rows).and_then(|(_, quota)| quota),
@@ -262,13 +262,13 @@ pub fn object(rows: &[Row]) -> Value {
 
 /// The keys that any of the nodes refuses. `None`: no node has told.
 fn revoked_anywhere(rows: &[Row]) -> Option<BTreeSet<String>> {
-    let mut told = rows.iter().filter_map(|row| row.about.as_ref()).peekable();
-    told.peek()?;
-    Some(told.flat_map(|about| &about.revoked).map(|key| Fingerprint(*key).to_string()).collect())
+    let mut reported = rows.iter().filter_map(|row| row.about.as_ref()).peekable();
+    reported.peek()?;
+    Some(reported.flat_map(|about| &about.revoked).map(|key| Fingerprint(*key).to_string()).collect())
 }
 
 /// The members that are joining or leaving.
-fn change(members: &Members) -> Option<Value> {
+fn membership_change_json(members: &Members) -> Option<Value> {
     let waits_for = members.waits_for.as_ref()?;
     let ids = |role| -> Vec<u64> {
         members.members.iter().filter(|member| member.role == role).map(|member| member.id).collect()

@@ -10,7 +10,7 @@ use quinn::{ClientConfig, ConnectionError, Endpoint, SendStream};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
-use crate::endpoint::{self, Bound};
+use crate::endpoint::{self, BoundSocket};
 use crate::frame::{Frame, HELLO, REPLY, REQUEST};
 use crate::identity::{Identity, OutOfReach, SERVER_NAME};
 use crate::is_loopback;
@@ -83,7 +83,7 @@ impl ConnectError {
         match self {
             Self::Stranger { .. } | Self::OutOfReach(_) => true,
             Self::Refused { reason, .. } => {
-                [REVOKED, DROPPED, tls::FOREIGN].iter().any(|it| reason.contains(it))
+                [REVOKED, DROPPED, tls::FOREIGN_PREFIX].iter().any(|it| reason.contains(it))
             }
             Self::Timeout { .. } | Self::Socket { .. } | Self::Dead => false,
         }
@@ -160,7 +160,7 @@ impl Configs {
         Ok(Self { local: config(true)?, remote: config(false)? })
     }
 
-    fn towards(&self, addr: SocketAddr) -> ClientConfig {
+    fn config_for(&self, addr: SocketAddr) -> ClientConfig {
         if is_loopback(addr) { self.local.clone() } else { self.remote.clone() }
     }
 }
@@ -226,18 +226,18 @@ impl ClientEndpoint {
         let connecting = async move {
             let greeted = tokio::time::timeout(timeout, this.greet(addr, hello)).await;
             let greeted = greeted.map_err(|_| ConnectError::Timeout { addr, timeout })??;
-            Ok(this.0.carry(greeted, Box::new(handler), closing))
+            Ok(this.0.spawn_connection(greeted, Box::new(handler), closing))
         };
         let tasks = &self.0.tasks;
         // A join error means that the task panicked or the runtime has shut down.
         tasks.handle().spawn(tasks.guard("connect", connecting)).await.unwrap_or(Err(ConnectError::Dead))
     }
 
-    async fn greet(&self, addr: SocketAddr, hello: Bytes) -> Result<Greeted, ConnectError> {
+    async fn greet(&self, addr: SocketAddr, hello: Bytes) -> Result<AcceptedHello, ConnectError> {
         let refused = |reason: String| ConnectError::Refused { addr, reason };
-        self.0.identity.check_reach(addr)?;
+        self.0.identity.check_address_allowed(addr)?;
         let endpoint = self.0.endpoint(addr)?;
-        let config = lock(&self.0.configs).towards(addr);
+        let config = lock(&self.0.configs).config_for(addr);
         let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
         let connection = connecting.map_err(|error| refused(error.to_string()))?;
         let connection = connection.await.map_err(|error| match tls::foreign(&error, &self.0.identity) {
@@ -248,7 +248,7 @@ impl ClientEndpoint {
             None => refused(stream::reason(&error)),
         })?;
         // Closes the connection on every early return, and when the hello exchange is cancelled.
-        let guard = CloseUnlessKept(Some(connection.clone()));
+        let guard = CloseGuard(Some(connection.clone()));
         let node = tls::admit(&connection, &self.0.identity)
             .and_then(|(_, certified)| tls::require_node(&certified, None))
             .map_err(|refusal| ConnectError::Stranger { addr, refusal })?;
@@ -259,30 +259,30 @@ impl ClientEndpoint {
         let (mut send, recv) = connection.open_bi().await.map_err(|error| refused(stream::reason(&error)))?;
         write_frame(&mut send, HELLO, hello).await.map_err(lost)?;
         let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
-        let Frame { payload: answer, .. } = frames.next().await.map_err(lost)?;
+        let Frame { payload: hello_response, .. } = frames.next().await.map_err(lost)?;
         frames.accept(REPLY..=REPLY, self.0.limits.reply_frame);
         guard.keep();
-        Ok(Greeted { connection, send, frames, node, answer })
+        Ok(AcceptedHello { connection, send, frames, node, hello_response })
     }
 }
 
-struct Greeted {
+struct AcceptedHello {
     connection: quinn::Connection,
     send: SendStream,
     frames: FrameReader,
     node: u64,
-    answer: Bytes,
+    hello_response: Bytes,
 }
 
-struct CloseUnlessKept(Option<quinn::Connection>);
+struct CloseGuard(Option<quinn::Connection>);
 
-impl CloseUnlessKept {
+impl CloseGuard {
     fn keep(mut self) {
         self.0 = None;
     }
 }
 
-impl Drop for CloseUnlessKept {
+impl Drop for CloseGuard {
     fn drop(&mut self) {
         if let Some(connection) = &self.0 {
             stream::close(connection, CloseCode::Done, "given up");
@@ -303,19 +303,19 @@ impl Inner {
         if let Some(endpoint) = &*slot {
             return Ok(endpoint.clone());
         }
-        let opened = Bound::blocking(any, self.limits.socket_buffer)
+        let opened = BoundSocket::blocking(any, self.limits.socket_buffer)
             .and_then(|bound| endpoint::open(bound, &self.identity, None, &self.limits, &self.tasks))
             .map_err(|source| ConnectError::Socket { addr, source })?;
         Ok(slot.insert(opened).clone())
     }
 
-    fn carry(
+    fn spawn_connection(
         &self,
-        greeted: Greeted,
+        greeted: AcceptedHello,
         handler: Box<dyn ReplyHandler>,
         mut closing: watch::Receiver<()>,
     ) -> ClientConnection {
-        let Greeted { connection, mut send, mut frames, node, answer } = greeted;
+        let AcceptedHello { connection, mut send, mut frames, node, hello_response } = greeted;
         let queue = Arc::new(SendQueue::new(Bounds {
             queue: self.limits.request_queue,
             frame: self.limits.request_frame,
@@ -329,7 +329,7 @@ impl Inner {
             }
         };
         let writer = self.tasks.handle().spawn(self.tasks.guard("request writer", writer));
-        let mut handler = ClosedOnce { handler, connection: connection.clone(), queue: queue.clone() };
+        let mut handler = ClosedNotifier { handler, connection: connection.clone(), queue: queue.clone() };
         self.tasks.spawn("reply reader", async move {
             let closed = handler.connection.clone();
             tokio::select! {
@@ -339,7 +339,7 @@ impl Inner {
             }
             writer.abort();
         });
-        ClientConnection(Arc::new(Open { connection, queue, node, answer }))
+        ClientConnection(Arc::new(Open { connection, queue, node, hello_response }))
     }
 }
 
@@ -353,13 +353,13 @@ async fn read(frames: &mut FrameReader, handler: &mut dyn ReplyHandler) -> Strea
 }
 
 /// Calls [`ReplyHandler::closed`] on drop, however the reader task ends.
-struct ClosedOnce {
+struct ClosedNotifier {
     handler: Box<dyn ReplyHandler>,
     connection: quinn::Connection,
     queue: Arc<SendQueue>,
 }
 
-impl ClosedOnce {
+impl ClosedNotifier {
     fn end(&self, error: &StreamError) {
         let code = match error {
             StreamError::Frame(_) | StreamError::Content(_) => CloseCode::Malformed,
@@ -373,7 +373,7 @@ impl ClosedOnce {
     }
 }
 
-impl Drop for ClosedOnce {
+impl Drop for ClosedNotifier {
     fn drop(&mut self) {
         self.queue.close();
         stream::close(&self.connection, CloseCode::Done, "done");
@@ -391,7 +391,7 @@ struct Open {
     connection: quinn::Connection,
     queue: Arc<SendQueue>,
     node: u64,
-    answer: Bytes,
+    hello_response: Bytes,
 }
 
 impl ClientConnection {
@@ -420,7 +420,7 @@ impl ClientConnection {
 
     /// The node's response to the hello.
     pub fn hello(&self) -> &Bytes {
-        &self.0.answer
+        &self.0.hello_response
     }
 
     /// Whether the connection is still open, as far as this side knows.

@@ -24,20 +24,23 @@ pub(crate) struct LossTolerantCubic;
 
 impl ControllerFactory for LossTolerantCubic {
     fn build(self: Arc<Self>, now: Instant, mtu: u16) -> Box<dyn Controller> {
-        Box::new(Filtered { cubic: Arc::new(CubicConfig::default()).build(now, mtu), path: Path::default() })
+        Box::new(FilteredCubic {
+            cubic: Arc::new(CubicConfig::default()).build(now, mtu),
+            path: PathStats::default(),
+        })
     }
 }
 
 /// What is known of a path, to tell random loss from congestion.
 #[derive(Clone, Copy, Debug, Default)]
-struct Path {
+struct PathStats {
     /// On a long link, until when the latest quick packet shows that no queue stands.
     unqueued_until: Option<Instant>,
     acked: u64,
     lost: u64,
 }
 
-impl Path {
+impl PathStats {
     /// `rtt` is this packet's own round trip.
     fn on_ack(&mut self, now: Instant, bytes: u64, rtt: Duration, rtt_min: Duration) {
         if rtt_min >= LONG_RTT && rtt <= rtt_min + rtt_min / 4 {
@@ -58,12 +61,12 @@ impl Path {
     }
 }
 
-struct Filtered {
+struct FilteredCubic {
     cubic: Box<dyn Controller>,
-    path: Path,
+    path: PathStats,
 }
 
-impl Controller for Filtered {
+impl Controller for FilteredCubic {
     fn on_ack(&mut self, now: Instant, sent: Instant, bytes: u64, app_limited: bool, rtt: &RttEstimator) {
         self.path.on_ack(now, bytes, now.saturating_duration_since(sent), rtt.min());
         self.cubic.on_ack(now, sent, bytes, app_limited, rtt);
@@ -104,7 +107,7 @@ mod tests {
 
     /// Whether a loss counts as congestion within a second, if one packet of every `period` is lost and the round trips take turns.
     fn is_congested(
-        (path, now): &mut (Path, Instant),
+        (path, now): &mut (PathStats, Instant),
         period: u64,
         rtts_ms: &[u64],
         rtt_min_ms: u64,
@@ -124,7 +127,7 @@ mod tests {
 
     #[test]
     fn only_light_loss_on_a_long_link_without_queueing_is_ignored() {
-        let mut path = (Path::default(), Instant::now());
+        let mut path = (PathStats::default(), Instant::now());
         assert!(!is_congested(&mut path, 100, &[36], 33));
         assert!(path.0.on_loss(path.1, 0), "explicit congestion notification");
         assert!(!is_congested(&mut path, 100, &[36, 60, 80, 60], 33), "jitter");

@@ -10,23 +10,23 @@ use quinn::{Endpoint, ServerConfig};
 use crate::identity::Identity;
 use crate::limits::Limits;
 use crate::socket::NoSocket;
-use crate::supervise::{Supervised, Tasks};
+use crate::supervise::{SupervisedRuntime, Tasks};
 use crate::tls;
 
 /// How long to wait for an address that a stopping transport of this process may still hold.
 const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
-const PAUSE: Duration = Duration::from_millis(10);
+const BIND_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 /// Limit on the stale packets to drop: more than a socket buffer holds.
 const STALE_MAX: usize = 65_536;
 
 /// A bound socket, with its actual buffer size if that is smaller than requested.
 #[derive(Debug)]
-pub(crate) struct Bound {
+pub(crate) struct BoundSocket {
     socket: UdpSocket,
     short: Option<usize>,
 }
 
-impl Bound {
+impl BoundSocket {
     fn new(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
         tls::bind(addr, buffer).map(|(socket, short)| Self { socket, short })
     }
@@ -37,7 +37,7 @@ impl Bound {
         loop {
             match Self::new(addr, buffer) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && Instant::now() < until => {
-                    std::thread::sleep(PAUSE);
+                    std::thread::sleep(BIND_RETRY_INTERVAL);
                 }
                 bound => return bound,
             }
@@ -46,12 +46,16 @@ impl Bound {
 
     /// Binds, waiting up to `timeout` while the address is in use. Does not block the runtime, which the current holder of the
     /// address may need in order to shut down.
-    pub(crate) async fn patiently(addr: SocketAddr, buffer: usize, timeout: Duration) -> io::Result<Self> {
+    pub(crate) async fn bind_with_retries(
+        addr: SocketAddr,
+        buffer: usize,
+        timeout: Duration,
+    ) -> io::Result<Self> {
         let begun = Instant::now();
         loop {
             match Self::new(addr, buffer) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse && begun.elapsed() < timeout => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(BIND_RETRY_INTERVAL).await;
                 }
                 bound => return bound,
             }
@@ -59,7 +63,7 @@ impl Bound {
     }
 
     /// Checks that the current runtime has a timer and can register the socket.
-    pub(crate) fn proven(self) -> io::Result<Self> {
+    pub(crate) fn check_runtime(self) -> io::Result<Self> {
         drop(tokio::time::sleep(Duration::ZERO));
         self.socket.set_nonblocking(true)?;
         let socket = tokio::net::UdpSocket::from_std(self.socket)?.into_std()?;
@@ -67,7 +71,7 @@ impl Bound {
     }
 
     /// Drops packets that arrived before the endpoint listened: their senders have given up, and they would delay new ones.
-    pub(crate) fn forget_stale(&self) -> io::Result<()> {
+    pub(crate) fn drop_stale_packets(&self) -> io::Result<()> {
         self.socket.set_nonblocking(true)?;
         let mut byte = [0; 1];
         // An error means an empty buffer, or that an earlier packet bounced. A broken socket fails again later.
@@ -82,7 +86,7 @@ impl Bound {
 
 /// Opens an endpoint; with a server configuration it also accepts.
 pub(crate) fn open(
-    bound: Bound,
+    bound: BoundSocket,
     identity: &Identity,
     server: Option<ServerConfig>,
     limits: &Limits,
@@ -97,11 +101,16 @@ pub(crate) fn open(
         );
     }
     let _context = tasks.handle().enter();
-    Endpoint::new(tls::endpoint_config(identity), server, bound.socket, Arc::new(Supervised(tasks.clone())))
+    Endpoint::new(
+        tls::endpoint_config(identity),
+        server,
+        bound.socket,
+        Arc::new(SupervisedRuntime(tasks.clone())),
+    )
 }
 
 /// Opens an endpoint that has no socket, and so never has a connection.
 pub(crate) fn open_offline(identity: &Identity, tasks: &Tasks) -> io::Result<Endpoint> {
-    let (_context, runtime) = (tasks.handle().enter(), Arc::new(Supervised(tasks.clone())));
+    let (_context, runtime) = (tasks.handle().enter(), Arc::new(SupervisedRuntime(tasks.clone())));
     Endpoint::new_with_abstract_socket(tls::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
 }

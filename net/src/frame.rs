@@ -113,7 +113,7 @@ pub struct Decoder {
 }
 
 /// A header that passed every check which needs no payload.
-struct Claim {
+struct CheckedHeader {
     kind: u8,
     length: usize,
     crc: u32,
@@ -150,7 +150,7 @@ impl Decoder {
         reason = "a failed decoder has no next item, so it is no iterator"
     )]
     pub fn next(&mut self) -> Result<Option<Frame>, FrameError> {
-        let Some(claim) = self.claim()? else { return Ok(None) };
+        let Some(claim) = self.check_header()? else { return Ok(None) };
         if self.buffer.len() < HEADER_LEN + claim.length {
             return Ok(None);
         }
@@ -170,7 +170,7 @@ impl Decoder {
     /// # Errors
     /// As [`next`](Self::next).
     pub fn begun(&self) -> Result<Option<usize>, FrameError> {
-        Ok(self.claim()?.map(|claim| claim.length))
+        Ok(self.check_header()?.map(|claim| claim.length))
     }
 
     /// Checks that the stream is at a frame boundary, where it may end.
@@ -181,7 +181,7 @@ impl Decoder {
         if self.buffer.is_empty() { Ok(()) } else { Err(FrameError::Truncated(self.buffer.len())) }
     }
 
-    fn claim(&self) -> Result<Option<Claim>, FrameError> {
+    fn check_header(&self) -> Result<Option<CheckedHeader>, FrameError> {
         let Some(header) = self.buffer.first_chunk::<HEADER_LEN>() else { return Ok(None) };
         let [m0, m1, m2, m3, version, kind, r0, r1, l0, l1, l2, l3, c0, c1, c2, c3] = *header;
         if [m0, m1, m2, m3] != MAGIC {
@@ -200,7 +200,7 @@ impl Decoder {
         if length as usize > self.limit {
             return Err(FrameError::Length { kind, length, limit: self.limit });
         }
-        Ok(Some(Claim { kind, length: length as usize, crc: u32::from_le_bytes([c0, c1, c2, c3]) }))
+        Ok(Some(CheckedHeader { kind, length: length as usize, crc: u32::from_le_bytes([c0, c1, c2, c3]) }))
     }
 }
 

@@ -58,7 +58,7 @@ struct State {
     /// The kind and the payload so far of a last frame that takes more messages; empty if there is none.
     pack: (u8, BytesMut),
     /// How many calls of [`SendQueue::gather`] in a row have found no further message.
-    gathered_in_vain: u32,
+    empty_gathers: u32,
 }
 
 impl SendQueue {
@@ -83,11 +83,11 @@ impl SendQueue {
 
     /// Adds one frame whose payload is the concatenation of `parts`.
     pub(crate) fn push(&self, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
-        self.push_leaving(0, kind, parts)
+        self.push_reserving(0, kind, parts)
     }
 
     /// As `push`, but only if `spare` bytes stay free afterwards. An empty queue ignores `spare`.
-    pub(crate) fn push_leaving(&self, spare: usize, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
+    pub(crate) fn push_reserving(&self, spare: usize, kind: u8, parts: &[Bytes]) -> Result<(), Rejected> {
         let length: usize = parts.iter().map(Bytes::len).sum();
         if length > self.bounds.frame {
             return Err(Rejected::Full);
@@ -168,7 +168,7 @@ impl SendQueue {
                 let mut state = lock(&self.state);
                 state.taken = 0;
                 if state.queued > 0 {
-                    break (state.queued, state.gathered_in_vain);
+                    break (state.queued, state.empty_gathers);
                 }
             }
             self.ready.notified().await;
@@ -178,7 +178,7 @@ impl SendQueue {
         }
         {
             let mut state = lock(&self.state);
-            state.gathered_in_vain = if state.queued > queued { 0 } else { in_vain.wrapping_add(1) };
+            state.empty_gathers = if state.queued > queued { 0 } else { in_vain.wrapping_add(1) };
         }
         self.take().await
     }
@@ -347,8 +347,8 @@ mod tests {
     fn what_leaves_room_is_refused_before_what_need_not() {
         let queue = open(100);
         let payload = [Bytes::from_static(&[0; 34])];
-        assert_eq!(queue.push_leaving(99, 16, &payload), Ok(()), "the queue was empty");
-        assert_eq!(queue.push_leaving(25, 16, &payload), Err(Rejected::Full));
+        assert_eq!(queue.push_reserving(99, 16, &payload), Ok(()), "the queue was empty");
+        assert_eq!(queue.push_reserving(25, 16, &payload), Err(Rejected::Full));
         assert_eq!(queue.push(16, &payload), Ok(()));
     }
 

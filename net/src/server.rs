@@ -13,9 +13,11 @@ use crate::identity::Certified;
 use crate::peers::Shared;
 use crate::queue::{Bounds, Rejected, SendQueue};
 use crate::stats::Counters;
-use crate::stream::{self, CloseCode, Credit, FrameReader, Pace, StreamError, write_frame, write_queue};
+use crate::stream::{
+    self, CloseCode, Credit, FrameReader, MinimumRate, StreamError, write_frame, write_queue,
+};
 use crate::tls;
-use crate::window::Window;
+use crate::window::ReceiveWindow;
 
 /// Size limit in bytes of a client's hello and of the response to it.
 pub(crate) const HELLO_MAX: usize = 16 * 1024;
@@ -71,7 +73,7 @@ impl ReplySender {
                     .0
                     .shared
                     .upgrade()
-                    .is_some_and(|shared| shared.counters.slow_readers.add_one_worth_a_line())
+                    .is_some_and(|shared| shared.counters.slow_readers.increment_and_should_log())
                 {
                     let addr = self.0.connection.remote_address();
                     tracing::info!(%addr, "client reads its replies too slowly");
@@ -88,7 +90,7 @@ impl ReplySender {
     /// # Errors
     /// [`SendError::Busy`] if the reply does not fit at the moment, [`SendError::Closed`] if the connection is closed.
     pub fn try_send(&self, parts: &[Bytes]) -> Result<(), SendError> {
-        Ok(self.0.queue.push_leaving(self.0.queue.limit() / 4, REPLY, parts)?)
+        Ok(self.0.queue.push_reserving(self.0.queue.limit() / 4, REPLY, parts)?)
     }
 
     /// As [`try_send`](Self::try_send), for a small message that shares a reply with others: see
@@ -107,7 +109,7 @@ impl ReplySender {
 }
 
 /// A client whose hello was accepted and answered.
-pub(crate) struct Greeted {
+pub(crate) struct AcceptedHello {
     connection: Connection,
     send: SendStream,
     frames: FrameReader,
@@ -121,22 +123,22 @@ pub(crate) async fn greet(
     shared: &Arc<Shared>,
     connection: Connection,
     client: Certified,
-) -> Option<Greeted> {
+) -> Option<AcceptedHello> {
     let Ok(slot) = shared.client_slots.clone().try_acquire_owned() else {
-        shared.counters.clients_turned_away.add_one();
+        shared.counters.clients_turned_away.increment();
         stream::close(&connection, CloseCode::Refused, "too many clients; try another node");
         return None;
     };
     let exchange = exchange_hello(shared, &connection, client, slot);
     let refused = match tokio::time::timeout(shared.limits.handshake, exchange).await {
         Ok(Ok(greeted)) => {
-            shared.counters.client_connections.add_one();
+            shared.counters.client_connections.increment();
             return Some(greeted);
         }
         Ok(Err(reason)) => reason,
         Err(_) => "no hello in time".into(),
     };
-    shared.counters.refused.add_one();
+    shared.counters.refused.increment();
     tracing::debug!(addr = %connection.remote_address(), reason = refused, "client refused");
     stream::close(&connection, CloseCode::Refused, &refused);
     None
@@ -147,7 +149,7 @@ async fn exchange_hello(
     connection: &Connection,
     client: Certified,
     slot: OwnedSemaphorePermit,
-) -> Result<Greeted, String> {
+) -> Result<AcceptedHello, String> {
     let (mut send, recv) = connection.accept_bi().await.map_err(|error| error.to_string())?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
     let Frame { payload: hello, .. } = frames.next().await.map_err(|error| error.to_string())?;
@@ -159,15 +161,15 @@ async fn exchange_hello(
     }));
     // Open the queue first, so that replies sent from within `connected` are not lost. They follow the hello response.
     replies.0.queue.open();
-    let (answer, session) = shared.clients.connected(client, hello, replies.clone())?;
-    write_frame(&mut send, HELLO, answer).await.map_err(|error| error.to_string())?;
+    let (hello_response, session) = shared.clients.connected(client, hello, replies.clone())?;
+    write_frame(&mut send, HELLO, hello_response).await.map_err(|error| error.to_string())?;
     frames.accept(REQUEST..=REQUEST, shared.limits.request_frame);
-    Ok(Greeted { connection: connection.clone(), send, frames, session, replies, _slot: slot })
+    Ok(AcceptedHello { connection: connection.clone(), send, frames, session, replies, _slot: slot })
 }
 
 /// Serves requests and replies until the connection closes.
-pub(crate) async fn serve(shared: &Arc<Shared>, greeted: Greeted) {
-    let Greeted { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
+pub(crate) async fn serve(shared: &Arc<Shared>, greeted: AcceptedHello) {
+    let AcceptedHello { connection, mut send, mut frames, mut session, replies, _slot } = greeted;
     // Writer and reader are separate tasks, so that a burst on one does not delay the other.
     let writer = tokio::spawn(shared.tasks.guard("reply writer", {
         let replies = replies.clone();
@@ -176,13 +178,13 @@ pub(crate) async fn serve(shared: &Arc<Shared>, greeted: Greeted) {
     let error = tokio::select! {
         error = read(shared, &connection, &mut frames, session.as_mut()) => error,
         _ = connection.closed() => StreamError::Ended,
-        distrust = shared.trust.lost(&connection) => {
+        distrust = shared.trust.wait_until_untrusted(&connection) => {
             tracing::info!(addr = %connection.remote_address(), %distrust, "client disconnected");
             stream::close(&connection, CloseCode::Refused, &distrust.to_string());
             StreamError::Ended
         }
     };
-    end(&shared.counters, &connection, &error);
+    close_after_error(&shared.counters, &connection, &error);
     replies.0.queue.close();
     writer.abort();
 }
@@ -195,13 +197,16 @@ async fn read(
 ) -> StreamError {
     let room = Arc::new(Semaphore::new(shared.limits.request_credit));
     let limits = &shared.limits;
-    let pace =
-        Pace { patience: limits.request_patience, bytes_a_second: limits.request_pace, small: SMALL_REQUEST };
+    let min_rate = MinimumRate {
+        timeout: limits.request_patience,
+        bytes_per_second: limits.request_pace,
+        small: SMALL_REQUEST,
+    };
     let mut window =
-        Window::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
+        ReceiveWindow::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
     loop {
         let widen = |length| tls::widen_for_request(connection, window.size(), window.grant_for(length));
-        match frames.next_at(pace, &shared.large_requests, widen).await {
+        match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
             Ok(Frame { payload, .. }) => {
                 if let Some(size) =
                     window.read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
@@ -216,16 +221,16 @@ async fn read(
     }
 }
 
-fn end(counters: &Counters, connection: &Connection, error: &StreamError) {
+fn close_after_error(counters: &Counters, connection: &Connection, error: &StreamError) {
     match error {
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {
-            if counters.malformed.add_one_worth_a_line() {
+            if counters.malformed.increment_and_should_log() {
                 tracing::warn!(addr = %connection.remote_address(), %fault, "malformed frame from client");
             }
             stream::close(connection, CloseCode::Malformed, &fault.to_string());
         }
         StreamError::Slow(_) | StreamError::SlowHeader => {
-            if counters.slow_senders.add_one_worth_a_line() {
+            if counters.slow_senders.increment_and_should_log() {
                 tracing::info!(addr = %connection.remote_address(), %error, "client sends too slowly");
             }
             stream::close(connection, CloseCode::SlowSender, &error.to_string());

@@ -81,12 +81,12 @@ impl Counter {
         self.0.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn add_one(&self) {
+    pub(crate) fn increment(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Increments, and returns whether to log: only the 1st, 2nd, 4th, 8th ... time, so that a peer cannot flood the log.
-    pub(crate) fn add_one_worth_a_line(&self) -> bool {
+    pub(crate) fn increment_and_should_log(&self) -> bool {
         (self.0.fetch_add(1, Ordering::Relaxed) + 1).is_power_of_two()
     }
 }
@@ -98,7 +98,7 @@ mod tests {
     #[test]
     fn doing_it_again_and_again_does_not_fill_a_log() {
         let counters = Counters::default();
-        let lines = (1..=1_000).filter(|_| counters.snapshots_refused.add_one_worth_a_line());
+        let lines = (1..=1_000).filter(|_| counters.snapshots_refused.increment_and_should_log());
         assert_eq!(lines.collect::<Vec<_>>(), [1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);
         assert_eq!(counters.read().snapshots_refused, 1_000);
         assert!(counters.named().contains(&("net_snapshots_refused", 1_000)));

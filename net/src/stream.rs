@@ -43,7 +43,7 @@ pub(crate) fn was_replaced(connection: &quinn::Connection) -> bool {
 }
 
 /// Formats a close reason received from the other side, escaped and truncated.
-pub(crate) fn closed_for(reason: &[u8]) -> String {
+pub(crate) fn format_close_reason(reason: &[u8]) -> String {
     let text = String::from_utf8_lossy(reason);
     format!("closed by the other side: {}", text.escape_debug().take(REASON_MAX).collect::<String>())
 }
@@ -51,7 +51,7 @@ pub(crate) fn closed_for(reason: &[u8]) -> String {
 /// Describes a connection error as text that is safe to log.
 pub(crate) fn reason(error: &ConnectionError) -> String {
     match error {
-        ConnectionError::ApplicationClosed(close) => closed_for(&close.reason),
+        ConnectionError::ApplicationClosed(close) => format_close_reason(&close.reason),
         ConnectionError::TimedOut => "the connection timed out: is the node up, and does UDP pass?".into(),
         ConnectionError::ConnectionClosed(close)
             if close.error_code
@@ -90,11 +90,11 @@ pub(crate) enum StreamError {
 
 /// The timeout and minimum rate for a partly received frame.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Pace {
+pub(crate) struct MinimumRate {
     /// The longest gap within a frame, and the minimum time allowed for a frame.
-    pub(crate) patience: Duration,
+    pub(crate) timeout: Duration,
     /// A frame is allowed one more second for each this many bytes.
-    pub(crate) bytes_a_second: usize,
+    pub(crate) bytes_per_second: usize,
     /// Frames with at most this many payload bytes need no credit while they arrive.
     pub(crate) small: usize,
 }
@@ -121,15 +121,15 @@ impl FrameReader {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
-            self.more().await?;
+            self.read_more().await?;
         }
     }
 
-    /// As [`FrameReader::next`], for a sender that may never finish a frame. The frame must arrive at `pace`. A large frame holds
+    /// As [`FrameReader::next`], for a sender that may never finish a frame. The frame must arrive at `min_rate`. A large frame holds
     /// credit from `large` while it arrives, and `widen` enlarges the connection's receive window for it.
-    pub(crate) async fn next_at(
+    pub(crate) async fn next_with_min_rate(
         &mut self,
-        pace: Pace,
+        min_rate: MinimumRate,
         large: &Arc<Semaphore>,
         widen: impl Fn(usize),
     ) -> Result<Frame, StreamError> {
@@ -138,36 +138,42 @@ impl FrameReader {
                 return Ok(frame);
             }
             match self.decoder.begun()? {
-                None if self.decoder.finish().is_ok() => self.more().await?,
+                None if self.decoder.finish().is_ok() => self.read_more().await?,
                 None => {
-                    let more = tokio::time::timeout(pace.patience, self.more());
+                    let more = tokio::time::timeout(min_rate.timeout, self.read_more());
                     more.await.map_err(|_| StreamError::SlowHeader)??;
                 }
-                Some(length) if length <= pace.small => return self.rest(length, pace).await,
+                Some(length) if length <= min_rate.small => {
+                    return self.read_rest_of_frame(length, min_rate).await;
+                }
                 Some(length) => {
                     // Until credit is available, the connection's receive window bounds the incoming bytes.
                     let _room = Credit::take(large, None, length).await;
                     widen(length);
-                    return self.rest(length, pace).await;
+                    return self.read_rest_of_frame(length, min_rate).await;
                 }
             }
         }
     }
 
-    async fn rest(&mut self, length: usize, pace: Pace) -> Result<Frame, StreamError> {
-        let seconds = length.div_ceil(pace.bytes_a_second) as u64;
-        let until = Instant::now() + pace.patience + Duration::from_secs(seconds);
+    async fn read_rest_of_frame(
+        &mut self,
+        length: usize,
+        min_rate: MinimumRate,
+    ) -> Result<Frame, StreamError> {
+        let seconds = length.div_ceil(min_rate.bytes_per_second) as u64;
+        let until = Instant::now() + min_rate.timeout + Duration::from_secs(seconds);
         loop {
             if let Some(frame) = self.decoder.next()? {
                 return Ok(frame);
             }
-            let silent = Instant::now() + pace.patience;
-            let more = tokio::time::timeout_at(until.min(silent), self.more());
+            let silent = Instant::now() + min_rate.timeout;
+            let more = tokio::time::timeout_at(until.min(silent), self.read_more());
             more.await.map_err(|_| StreamError::Slow(length))??;
         }
     }
 
-    async fn more(&mut self) -> Result<(), StreamError> {
+    async fn read_more(&mut self) -> Result<(), StreamError> {
         const EMPTY: Bytes = Bytes::new();
         // Each read takes the connection's lock: once for up to 16 chunks.
         let mut chunks = [EMPTY; 16];

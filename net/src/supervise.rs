@@ -62,7 +62,7 @@ impl Tasks {
     /// Runs `future` on the runtime; [`stopped`](Self::stopped) waits for its end.
     pub(crate) fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
         self.0.running.fetch_add(1, Ordering::SeqCst);
-        let counted = Counted(self.0.clone());
+        let counted = RunningGuard(self.0.clone());
         let guarded = self.guard(name, future);
         self.0.handle.spawn(async move {
             let _counted = counted;
@@ -76,15 +76,15 @@ impl Tasks {
         name: &'static str,
         future: F,
     ) -> impl Future<Output = F::Output> + use<F> {
-        let alarm = self.alarm(name);
+        let reporter = self.panic_reporter(name);
         async move {
-            let _alarm = alarm;
+            let _reporter = reporter;
             future.await
         }
     }
 
-    pub(crate) fn alarm(&self, name: &'static str) -> Alarm {
-        Alarm { name, inner: self.0.clone() }
+    pub(crate) fn panic_reporter(&self, name: &'static str) -> PanicReporter {
+        PanicReporter { name, inner: self.0.clone() }
     }
 
     /// Reports that the transport has failed.
@@ -130,9 +130,9 @@ impl Inner {
     }
 }
 
-struct Counted(Arc<Inner>);
+struct RunningGuard(Arc<Inner>);
 
-impl Drop for Counted {
+impl Drop for RunningGuard {
     fn drop(&mut self) {
         self.0.running.fetch_sub(1, Ordering::SeqCst);
         self.0.changed.send_replace(());
@@ -140,12 +140,12 @@ impl Drop for Counted {
 }
 
 /// A guard held inside a task, which reports a panic that unwinds through it.
-pub(crate) struct Alarm {
+pub(crate) struct PanicReporter {
     name: &'static str,
     inner: Arc<Inner>,
 }
 
-impl Drop for Alarm {
+impl Drop for PanicReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             self.inner.report(format!("the transport's {} task panicked", self.name));
@@ -155,9 +155,9 @@ impl Drop for Alarm {
 
 /// The tokio runtime adapter for quinn. It also reports panics in quinn's own tasks, which one hostile packet may cause.
 #[derive(Debug)]
-pub(crate) struct Supervised(pub(crate) Tasks);
+pub(crate) struct SupervisedRuntime(pub(crate) Tasks);
 
-impl Runtime for Supervised {
+impl Runtime for SupervisedRuntime {
     fn new_timer(&self, at: Instant) -> Pin<Box<dyn AsyncTimer>> {
         Box::pin(Timer::new(at))
     }
@@ -196,7 +196,7 @@ mod tests {
                 panic!("on purpose");
             });
         }
-        Supervised(tasks.clone()).spawn(Box::pin(async { panic!("on purpose") }));
+        SupervisedRuntime(tasks.clone()).spawn(Box::pin(async { panic!("on purpose") }));
         tasks.stopped().await;
         let reason = reports.try_recv().unwrap();
         assert!(reason.contains("panicked"), "{reason}");

@@ -12,30 +12,31 @@ use quinn::AsyncTimer;
 use tokio::time::{Sleep, sleep_until};
 
 /// A connection is busy while this many resets take less than this time. Heartbeats alone cause far fewer.
-const BUSY: (u32, Duration) = (64, Duration::from_millis(100));
+const BUSY_THRESHOLD: (u32, Duration) = (64, Duration::from_millis(100));
 
 /// Wakes its thread only at its latest deadline, unless its connection is busy. Must be created and reset within a runtime.
 #[derive(Debug)]
 pub(crate) struct Timer {
     sleep: Pin<Box<Sleep>>,
-    pace: Pace,
+    reset_rate: ResetRate,
 }
 
 /// How often a timer is reset.
 #[derive(Debug)]
-struct Pace {
+struct ResetRate {
     since: Instant,
     resets: u32,
     is_busy: bool,
 }
 
-impl Pace {
+impl ResetRate {
     /// Counts a reset. Returns whether the connection is busy.
     fn count(&mut self, now: impl FnOnce() -> Instant) -> bool {
         self.resets += 1;
-        if self.resets == BUSY.0 {
+        if self.resets == BUSY_THRESHOLD.0 {
             let now = now();
-            *self = Self { since: now, resets: 0, is_busy: now.duration_since(self.since) < BUSY.1 };
+            *self =
+                Self { since: now, resets: 0, is_busy: now.duration_since(self.since) < BUSY_THRESHOLD.1 };
         }
         self.is_busy
     }
@@ -43,14 +44,14 @@ impl Pace {
 
 impl Timer {
     pub(crate) fn new(deadline: Instant) -> Self {
-        let pace = Pace { since: Instant::now(), resets: 0, is_busy: false };
-        Self { sleep: Box::pin(sleep_until(deadline.into())), pace }
+        let reset_rate = ResetRate { since: Instant::now(), resets: 0, is_busy: false };
+        Self { sleep: Box::pin(sleep_until(deadline.into())), reset_rate }
     }
 }
 
 impl AsyncTimer for Timer {
     fn reset(mut self: Pin<&mut Self>, deadline: Instant) {
-        match self.pace.count(Instant::now) {
+        match self.reset_rate.count(Instant::now) {
             true => self.sleep.as_mut().reset(deadline.into()),
             false => self.sleep.set(sleep_until(deadline.into())),
         }
@@ -72,13 +73,13 @@ mod tests {
     #[test]
     fn a_connection_is_busy_only_while_its_resets_come_quickly() {
         let mut now = Instant::now();
-        let mut pace = Pace { since: now, resets: 0, is_busy: false };
+        let mut reset_rate = ResetRate { since: now, resets: 0, is_busy: false };
         let mut busy_after = |gap_us| {
             let reset = |_| {
                 now += Duration::from_micros(gap_us);
-                pace.count(|| now)
+                reset_rate.count(|| now)
             };
-            (0..BUSY.0).map(reset).fold(false, |_, is_busy| is_busy)
+            (0..BUSY_THRESHOLD.0).map(reset).fold(false, |_, is_busy| is_busy)
         };
         assert_eq!([10_000, 200, 200, 10_000].map(&mut busy_after), [false, true, true, false]);
     }

@@ -154,7 +154,7 @@ pub(crate) fn server_config(
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     // The dialling side keeps the connection alive; the other side answers its keep-alives.
     let mut transport = transport(limits, None, local);
-    transport.receive_window(VarInt::from_u32(STRANGER_RECEIVE_WINDOW));
+    transport.receive_window(VarInt::from_u32(INITIAL_RECEIVE_WINDOW));
     config.transport_config(Arc::new(transport));
     config.migration(false).max_incoming(limits.handshakes);
     config.incoming_buffer_size(64 * 1024).incoming_buffer_size_total(1024 * 1024);
@@ -190,7 +190,7 @@ pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
     let (dialling, dialled) = verifiers().map_err(|why| why.to_string())?;
     let name = ServerName::try_from(SERVER_NAME).map_err(|why| why.to_string())?;
     let (certificate, moment, chain) =
-        (identity.certificate(), moment_of(identity.certificate()), identity.chain());
+        (identity.certificate(), validation_time(identity.certificate()), identity.chain());
     let intermediates = chain.get(1..).unwrap_or_default();
     dialling
         .verify_server_cert(certificate, intermediates, &name, &[], moment)
@@ -210,14 +210,14 @@ pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
 /// Whether `identity` trusts a CA of `chain`, which was already verified in its handshake.
 pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> bool {
     let Some((certificate, vouching)) = chain.split_first() else { return false };
-    Clockless::of(identity)
-        .is_ok_and(|verifier| verifier.verify_client_cert(certificate, vouching, MOMENT).is_ok())
+    ClocklessVerifier::of(identity)
+        .is_ok_and(|verifier| verifier.verify_client_cert(certificate, vouching, FIXED_TIME).is_ok())
 }
 
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
     let provider = provider();
-    let verifier = Arc::new(Clockless::of(identity)?);
-    let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(Moment))
+    let verifier = Arc::new(ClocklessVerifier::of(identity)?);
+    let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .with_client_cert_verifier(verifier)
         .with_single_cert(identity.chain(), identity.key())?;
@@ -232,10 +232,10 @@ fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> 
 fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig, TlsError> {
     let provider = provider();
     let verifier = WebPkiServerVerifier::builder_with_provider(roots(identity)?, provider.clone()).build()?;
-    let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(Moment))
+    let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(Naming(verifier)))
+        .with_custom_certificate_verifier(Arc::new(NamingVerifier(verifier)))
         .with_client_auth_cert(identity.chain(), identity.key())?;
     config.alpn_protocols = alpn.offered();
     config.resumption = Resumption::disabled();
@@ -246,9 +246,9 @@ fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig
 /// The standard server verifier, except that an unknown-issuer error includes the node's name. Such a node belongs to another
 /// cluster, most often another user's.
 #[derive(Debug)]
-struct Naming(Arc<WebPkiServerVerifier>);
+struct NamingVerifier(Arc<WebPkiServerVerifier>);
 
-impl ServerCertVerifier for Naming {
+impl ServerCertVerifier for NamingVerifier {
     fn verify_server_cert(
         &self,
         end_entity: &CertificateDer<'_>,
@@ -257,14 +257,14 @@ impl ServerCertVerifier for Naming {
         ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let now = moment_of(end_entity);
+        let now = validation_time(end_entity);
         let verified = self.0.verify_server_cert(end_entity, intermediates, server_name, ocsp_response, now);
         let Err(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) = verified else {
             return verified;
         };
         let Ok(Certified { name, .. }) = Certified::read(end_entity) else { return verified };
         // The name is unverified: use it only in error messages.
-        Err(rustls::Error::General(format!("{FOREIGN}{name}")))
+        Err(rustls::Error::General(format!("{FOREIGN_PREFIX}{name}")))
     }
 
     fn verify_tls12_signature(
@@ -290,12 +290,12 @@ impl ServerCertVerifier for Naming {
     }
 }
 
-/// The standard client verifier, which checks validity at [`moment_of`] the certificate instead of the current time. It also
+/// The standard client verifier, which checks validity at [`validation_time`] the certificate instead of the current time. It also
 /// accepts a restricted client's key usage.
 #[derive(Debug)]
-struct Clockless(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
+struct ClocklessVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
 
-impl Clockless {
+impl ClocklessVerifier {
     fn of(identity: &Identity) -> Result<Self, TlsError> {
         let roots = roots(identity)?;
         Ok(Self(WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build()?, roots))
@@ -311,7 +311,7 @@ impl Clockless {
                     algorithms,
                     &self.1.roots,
                     intermediates,
-                    moment_of(leaf),
+                    validation_time(leaf),
                     usage,
                     None,
                     None,
@@ -322,7 +322,7 @@ impl Clockless {
     }
 }
 
-impl ClientCertVerifier for Clockless {
+impl ClientCertVerifier for ClocklessVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }
@@ -336,7 +336,7 @@ impl ClientCertVerifier for Clockless {
         if self.accepts_restricted(end_entity, intermediates) {
             return Ok(ClientCertVerified::assertion());
         }
-        self.0.verify_client_cert(end_entity, intermediates, moment_of(end_entity))
+        self.0.verify_client_cert(end_entity, intermediates, validation_time(end_entity))
     }
 
     fn verify_tls12_signature(
@@ -362,19 +362,19 @@ impl ClientCertVerifier for Clockless {
     }
 }
 
-/// Precedes the node's name in the unknown-issuer error of [`Naming`].
-pub(crate) const FOREIGN: &str = "not signed by this side's CA: ";
+/// Precedes the node's name in the unknown-issuer error of [`NamingVerifier`].
+pub(crate) const FOREIGN_PREFIX: &str = "not signed by this side's CA: ";
 
 /// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
 pub(crate) fn foreign(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
-    let (_, name) = error.reason.split_once(FOREIGN)?;
+    let (_, name) = error.reason.split_once(FOREIGN_PREFIX)?;
     let (theirs, ours) = (name.parse::<Name>().ok()?.cluster, ours.cluster());
     (theirs != ours).then_some(AdmitError::Cluster { theirs, ours })
 }
 
 /// Whether a handshake failed with a TLS alert, on either side (RFC 9001, 4.8).
-pub(crate) fn is_about_certificates(error: &quinn::ConnectionError) -> bool {
+pub(crate) fn is_tls_alert(error: &quinn::ConnectionError) -> bool {
     let code = match error {
         quinn::ConnectionError::TransportError(error) => error.code,
         quinn::ConnectionError::ConnectionClosed(close) => close.error_code,
@@ -385,20 +385,20 @@ pub(crate) fn is_about_certificates(error: &quinn::ConnectionError) -> bool {
 
 /// A fixed time in January 2027, used instead of the clock: boards without a battery boot in 1970, and a cluster must not stop
 /// because a date has passed.
-const MOMENT: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
+const FIXED_TIME: UnixTime = UnixTime::since_unix_epoch(Duration::from_secs(1_800_000_000));
 
-/// The time at which a certificate must be valid: [`MOMENT`], or its `notBefore` if that is later.
-fn moment_of(certificate: &CertificateDer<'_>) -> UnixTime {
-    MOMENT.max(UnixTime::since_unix_epoch(Duration::from_secs(Certified::begins(certificate))))
+/// The time at which a certificate must be valid: [`FIXED_TIME`], or its `notBefore` if that is later.
+fn validation_time(certificate: &CertificateDer<'_>) -> UnixTime {
+    FIXED_TIME.max(UnixTime::since_unix_epoch(Duration::from_secs(Certified::not_before(certificate))))
 }
 
-/// A clock that always returns [`MOMENT`].
+/// A clock that always returns [`FIXED_TIME`].
 #[derive(Debug)]
-struct Moment;
+struct FixedClock;
 
-impl TimeProvider for Moment {
+impl TimeProvider for FixedClock {
     fn current_time(&self) -> Option<UnixTime> {
-        Some(MOMENT)
+        Some(FIXED_TIME)
     }
 }
 
@@ -424,7 +424,7 @@ pub(crate) const STREAM_WINDOW: u32 = 1024 * 1024;
 const CONNECTION_WINDOW: u32 = 2 * 1024 * 1024;
 /// A node's receive window until a connection is known to be a peer's, or a client's that needs more. The reader may buffer 64 KiB
 /// of a partial request besides.
-pub(crate) const STRANGER_RECEIVE_WINDOW: u32 = 64 * 1024;
+pub(crate) const INITIAL_RECEIVE_WINDOW: u32 = 64 * 1024;
 /// Streams of each kind that a peer may open.
 const PEER_STREAMS: u32 = 4;
 const PEER_RECEIVE_WINDOW: u32 = 8 * 1024 * 1024;
@@ -538,11 +538,12 @@ mod tests {
     #[test]
     fn only_this_release_s_verifier_accepts_a_restricted_client_and_only_of_its_own_ca() {
         let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
-        let verifier = Clockless::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
+        let verifier = ClocklessVerifier::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {
             let client = authority.issue_for(ours.cluster(), &Role::Client(name.into())).unwrap();
             let verifiers: [&dyn ClientCertVerifier; 2] = [&verifier, &*verifier.0];
-            verifiers.map(|verifier| verifier.verify_client_cert(client.certificate(), &[], MOMENT).is_ok())
+            verifiers
+                .map(|verifier| verifier.verify_client_cert(client.certificate(), &[], FIXED_TIME).is_ok())
         };
         assert_eq!(verdicts(&ours, "app"), [true, true]);
         assert_eq!(verdicts(&ours, "app?v=1&read="), [true, false]);

@@ -19,7 +19,7 @@ pub(crate) const DROPPED: &str = " was dropped";
 
 /// Why the other side is not trusted although its handshake succeeded.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Distrust {
+pub(crate) enum TrustError {
     #[error("the certificate of {0} is from a CA that was dropped; it needs a new one, from `net::identity`")]
     Authority(Role),
     #[error("the key of {0} is revoked; it needs a new identity, from `net::identity`")]
@@ -30,10 +30,10 @@ pub(crate) enum Distrust {
 
 /// The trust state, watched by all connections of a node.
 #[derive(Debug)]
-pub(crate) struct Trust(watch::Sender<Believed>);
+pub(crate) struct Trust(watch::Sender<TrustState>);
 
 #[derive(Clone, Debug)]
-struct Believed {
+struct TrustState {
     /// The CAs of this identity are trusted.
     identity: Identity,
     /// Fingerprints of the keys that are rejected, whichever CA signed them.
@@ -42,29 +42,29 @@ struct Believed {
 
 impl Trust {
     pub(crate) fn new(identity: Identity) -> Self {
-        Self(watch::Sender::new(Believed { identity, revoked: Arc::default() }))
+        Self(watch::Sender::new(TrustState { identity, revoked: Arc::default() }))
     }
 
     /// Trusts the CAs of `identity` from now on. Returns whether this side's certificate changed too.
     pub(crate) fn renew(&self, identity: &Identity) -> bool {
         let mut before = identity.clone();
-        self.0.send_modify(|believed| std::mem::swap(&mut believed.identity, &mut before));
+        self.0.send_modify(|state| std::mem::swap(&mut state.identity, &mut before));
         before.certificate() != identity.certificate()
     }
 
     /// Replaces the set of revoked keys.
     pub(crate) fn revoke(&self, keys: &BTreeSet<[u8; 32]>) {
-        self.0.send_if_modified(|believed| {
-            let is_new = *believed.revoked != *keys;
+        self.0.send_if_modified(|state| {
+            let is_new = *state.revoked != *keys;
             if is_new {
-                believed.revoked = Arc::new(keys.clone());
+                state.revoked = Arc::new(keys.clone());
             }
             is_new
         });
     }
 
     /// The certificate that this side presents.
-    pub(crate) fn shown(&self) -> CertificateDer<'static> {
+    pub(crate) fn presented_certificate(&self) -> CertificateDer<'static> {
         self.0.borrow().identity.certificate().clone()
     }
 
@@ -73,17 +73,17 @@ impl Trust {
     }
 
     /// Checks that the other side of this connection is trusted.
-    pub(crate) fn check(&self, connection: &Connection) -> Result<(), Distrust> {
-        let believed = self.0.borrow().clone();
-        believed.check(connection)
+    pub(crate) fn check(&self, connection: &Connection) -> Result<(), TrustError> {
+        let state = self.0.borrow().clone();
+        state.check(connection)
     }
 
     /// Returns once the other side of this connection is no longer trusted, which may be immediately.
-    pub(crate) async fn lost(&self, connection: &Connection) -> Distrust {
+    pub(crate) async fn wait_until_untrusted(&self, connection: &Connection) -> TrustError {
         let mut changes = self.0.subscribe();
         loop {
-            let believed = changes.borrow_and_update().clone();
-            if let Err(distrust) = believed.check(connection) {
+            let state = changes.borrow_and_update().clone();
+            if let Err(distrust) = state.check(connection) {
                 return distrust;
             }
             if changes.changed().await.is_err() {
@@ -93,21 +93,21 @@ impl Trust {
     }
 }
 
-impl Believed {
-    fn check(&self, connection: &Connection) -> Result<(), Distrust> {
-        let Certified { name, fingerprint } = certified(connection).ok_or(Distrust::Unnamed)?;
+impl TrustState {
+    fn check(&self, connection: &Connection) -> Result<(), TrustError> {
+        let Certified { name, fingerprint } = certified(connection).ok_or(TrustError::Unnamed)?;
         if self.revoked.contains(&fingerprint) {
-            return Err(Distrust::Revoked(name.role));
+            return Err(TrustError::Revoked(name.role));
         }
         check(&self.identity, connection)
     }
 }
 
 /// Checks that `identity` trusts a CA in the other side's chain.
-pub(crate) fn check(identity: &Identity, connection: &Connection) -> Result<(), Distrust> {
-    let chain = tls::peer_chain(connection).ok_or(Distrust::Unnamed)?;
-    let certified = certified(connection).ok_or(Distrust::Unnamed)?;
-    if tls::is_trusted(identity, &chain) { Ok(()) } else { Err(Distrust::Authority(certified.name.role)) }
+pub(crate) fn check(identity: &Identity, connection: &Connection) -> Result<(), TrustError> {
+    let chain = tls::peer_chain(connection).ok_or(TrustError::Unnamed)?;
+    let certified = certified(connection).ok_or(TrustError::Unnamed)?;
+    if tls::is_trusted(identity, &chain) { Ok(()) } else { Err(TrustError::Authority(certified.name.role)) }
 }
 
 /// The name and fingerprint in the other side's certificate.

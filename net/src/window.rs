@@ -11,15 +11,15 @@ use tokio::sync::Semaphore;
 
 use crate::limits::Limits;
 use crate::stream::Credit;
-use crate::tls::{STRANGER_RECEIVE_WINDOW, STREAM_WINDOW};
+use crate::tls::{INITIAL_RECEIVE_WINDOW, STREAM_WINDOW};
 
-const NARROW: usize = STRANGER_RECEIVE_WINDOW as usize;
-const WIDEST: usize = STREAM_WINDOW as usize;
+const WINDOW_MIN: usize = INITIAL_RECEIVE_WINDOW as usize;
+const WINDOW_MAX: usize = STREAM_WINDOW as usize;
 const GROWTH: usize = 4;
 /// On a shorter round trip the narrow window carries more than a node can write.
 const LONG_RTT: Duration = Duration::from_millis(1);
 /// How long a client must send little before its window narrows.
-const CALM: Duration = Duration::from_secs(1);
+const NARROWING_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
 pub(crate) fn share(limits: &Limits) -> usize {
@@ -28,12 +28,12 @@ pub(crate) fn share(limits: &Limits) -> usize {
 
 /// One connection's window. Dropping it returns its credit.
 #[derive(Debug)]
-pub(crate) struct Window {
-    /// In bytes, from [`NARROW`] to [`WIDEST`].
+pub(crate) struct ReceiveWindow {
+    /// In bytes, from [`WINDOW_MIN`] to [`WINDOW_MAX`].
     size: usize,
     /// Bytes that the client may still send beyond `size`, since the window has narrowed.
     excess: usize,
-    /// Covers all of `size + excess` above [`NARROW`].
+    /// Covers all of `size + excess` above [`WINDOW_MIN`].
     credit: Vec<Credit>,
     /// The start of the current measurement, and the bytes read in it.
     since: Instant,
@@ -42,10 +42,10 @@ pub(crate) struct Window {
     requests_credit: Arc<Semaphore>,
 }
 
-impl Window {
+impl ReceiveWindow {
     /// A narrow window, which grows on credit from both semaphores.
     pub(crate) fn new(now: Instant, share: Arc<Semaphore>, requests_credit: Arc<Semaphore>) -> Self {
-        Self { size: NARROW, excess: 0, credit: Vec::new(), since: now, read: 0, share, requests_credit }
+        Self { size: WINDOW_MIN, excess: 0, credit: Vec::new(), since: now, read: 0, share, requests_credit }
     }
 
     pub(crate) fn size(&self) -> usize {
@@ -71,12 +71,12 @@ impl Window {
             }
         }
         self.read += bytes;
-        if self.read < NARROW / 2 {
+        if self.read < WINDOW_MIN / 2 {
             return None;
         }
         let (now, rtt) = clock();
         let elapsed = now.saturating_duration_since(self.since);
-        let is_calm = elapsed >= CALM;
+        let is_calm = elapsed >= NARROWING_DELAY;
         if self.read < self.size / 2 && !is_calm {
             return None;
         }
@@ -84,7 +84,7 @@ impl Window {
         (self.since, self.read) = (now, 0);
         if rtt >= LONG_RTT && per_round_trip >= self.size as u128 / 4 {
             self.widen()
-        } else if is_calm && per_round_trip < NARROW as u128 / 8 {
+        } else if is_calm && per_round_trip < WINDOW_MIN as u128 / 8 {
             self.narrow()
         } else {
             None
@@ -92,17 +92,17 @@ impl Window {
     }
 
     fn widen(&mut self) -> Option<usize> {
-        let wider =
-            Some((self.size * GROWTH).min(WIDEST)).filter(|wider| *wider > self.size && self.excess == 0)?;
+        let wider = Some((self.size * GROWTH).min(WINDOW_MAX))
+            .filter(|wider| *wider > self.size && self.excess == 0)?;
         self.credit.push(Credit::try_take(&self.share, &self.requests_credit, wider - self.size)?);
         self.size = wider;
         Some(wider)
     }
 
     fn narrow(&mut self) -> Option<usize> {
-        (self.size > NARROW).then(|| {
-            (self.excess, self.size) = (self.size - NARROW, NARROW);
-            NARROW
+        (self.size > WINDOW_MIN).then(|| {
+            (self.excess, self.size) = (self.size - WINDOW_MIN, WINDOW_MIN);
+            WINDOW_MIN
         })
     }
 }
@@ -115,14 +115,14 @@ mod tests {
     const FRAME: usize = 4_096;
 
     struct Link {
-        window: Window,
+        window: ReceiveWindow,
         now: Instant,
     }
 
     impl Link {
         fn new(share: &Arc<Semaphore>, all: &Arc<Semaphore>) -> Self {
             let now = Instant::now();
-            Self { window: Window::new(now, share.clone(), all.clone()), now }
+            Self { window: ReceiveWindow::new(now, share.clone(), all.clone()), now }
         }
 
         /// Round trips in each of which the client sends `bytes`, or what its window allows. Returns the size after them.
@@ -143,36 +143,36 @@ mod tests {
 
     #[test]
     fn only_a_window_that_limits_its_client_on_a_long_link_grows() {
-        let size = |rtt, bytes| Link::new(&credit(WIDEST), &credit(WIDEST)).carry(4, rtt, bytes);
-        assert_eq!(size(RTT, usize::MAX), WIDEST);
-        assert_eq!(size(50 * RTT, usize::MAX), WIDEST);
-        assert_eq!(size(RTT, 2 * FRAME), NARROW);
-        assert_eq!(size(RTT / 20, usize::MAX), NARROW);
+        let size = |rtt, bytes| Link::new(&credit(WINDOW_MAX), &credit(WINDOW_MAX)).carry(4, rtt, bytes);
+        assert_eq!(size(RTT, usize::MAX), WINDOW_MAX);
+        assert_eq!(size(50 * RTT, usize::MAX), WINDOW_MAX);
+        assert_eq!(size(RTT, 2 * FRAME), WINDOW_MIN);
+        assert_eq!(size(RTT / 20, usize::MAX), WINDOW_MIN);
     }
 
     #[test]
     fn all_windows_together_stay_within_their_share() {
-        let (share, all) = (credit(2 * WIDEST), credit(4 * WIDEST));
+        let (share, all) = (credit(2 * WINDOW_MAX), credit(4 * WINDOW_MAX));
         let mut links: Vec<_> = (0..4).map(|_| Link::new(&share, &all)).collect();
         let sizes: Vec<_> = links.iter_mut().map(|link| link.carry(9, RTT, usize::MAX)).collect();
-        assert_eq!(sizes, [WIDEST, WIDEST, NARROW, NARROW]);
-        assert_eq!(all.available_permits(), 4 * WIDEST - 2 * (WIDEST - NARROW));
+        assert_eq!(sizes, [WINDOW_MAX, WINDOW_MAX, WINDOW_MIN, WINDOW_MIN]);
+        assert_eq!(all.available_permits(), 4 * WINDOW_MAX - 2 * (WINDOW_MAX - WINDOW_MIN));
         links.remove(0);
-        assert_eq!(links[2].carry(9, RTT, usize::MAX), WIDEST, "a closed connection returns its credit");
+        assert_eq!(links[2].carry(9, RTT, usize::MAX), WINDOW_MAX, "a closed connection returns its credit");
     }
 
     #[test]
     fn a_window_that_narrows_keeps_its_credit_until_the_excess_is_read() {
-        let (share, all) = (credit(WIDEST), credit(WIDEST));
+        let (share, all) = (credit(WINDOW_MAX), credit(WINDOW_MAX));
         let mut link = Link::new(&share, &all);
         link.carry(9, RTT, usize::MAX);
-        assert!((0..1_000).any(|_| link.carry(1, RTT, FRAME) == NARROW));
-        assert_eq!(link.window.grant_for(WIDEST), NARROW);
-        link.carry((WIDEST - NARROW) / FRAME - 1, RTT, FRAME);
-        assert_eq!(share.available_permits(), NARROW);
+        assert!((0..1_000).any(|_| link.carry(1, RTT, FRAME) == WINDOW_MIN));
+        assert_eq!(link.window.grant_for(WINDOW_MAX), WINDOW_MIN);
+        link.carry((WINDOW_MAX - WINDOW_MIN) / FRAME - 1, RTT, FRAME);
+        assert_eq!(share.available_permits(), WINDOW_MIN);
         link.carry(1, RTT, FRAME);
-        assert_eq!([share.available_permits(), all.available_permits()], [WIDEST; 2]);
-        assert_eq!(link.carry(9, RTT, usize::MAX), WIDEST);
+        assert_eq!([share.available_permits(), all.available_permits()], [WINDOW_MAX; 2]);
+        assert_eq!(link.carry(9, RTT, usize::MAX), WINDOW_MAX);
     }
 
     #[test]

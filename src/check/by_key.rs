@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::content::{Beginnings, Content};
+use super::content::{Content, PrefixFingerprints};
 use super::history::{Call, History, Last, Operation, Reply};
 
 /// The operations of one key.
-pub(super) struct Lane<'a> {
+pub(super) struct KeyHistory<'a> {
     /// The key, for describing findings.
     pub(super) name: String,
     /// In the order of the history.
@@ -16,26 +16,26 @@ pub(super) struct Lane<'a> {
 }
 
 /// All keys with their operations.
-pub(super) fn lanes(history: &History) -> Vec<Lane<'_>> {
-    let mut lanes: Vec<Lane<'_>> = history
+pub(super) fn split_by_key(history: &History) -> Vec<KeyHistory<'_>> {
+    let mut key_histories: Vec<KeyHistory<'_>> = history
         .keys()
-        .map(|key| Lane {
+        .map(|key| KeyHistory {
             name: String::from_utf8_lossy(history.name(key)).into_owned(),
             operations: Vec::new(),
             last: history.last(key).and_then(|last| Some((history.operations().get(last.place)?, last))),
         })
         .collect();
     for operation in history.operations() {
-        if let Some(lane) = lanes.get_mut(operation.key.0 as usize) {
-            lane.operations.push(operation);
+        if let Some(key_history) = key_histories.get_mut(operation.key.0 as usize) {
+            key_history.operations.push(operation);
         }
     }
-    lanes
+    key_histories
 }
 
-impl Lane<'_> {
+impl KeyHistory<'_> {
     /// Whether the key is a log: all its writes are appends of non-empty tokens.
-    pub(super) fn is_log(&self) -> bool {
+    pub(super) fn is_append_only(&self) -> bool {
         self.operations.iter().all(|operation| match operation.call {
             Call::Append(token) => !token.is_empty(),
             Call::Get => true,
@@ -44,8 +44,8 @@ impl Lane<'_> {
     }
 
     /// The values that the key can have had, if it is a log.
-    pub(super) fn growth(&self) -> Option<Growth> {
-        if !self.is_log() {
+    pub(super) fn possible_values(&self) -> Option<PossibleValues> {
+        if !self.is_append_only() {
             return None;
         }
         let seen = self.operations.iter().filter_map(|operation| match operation.reply() {
@@ -53,21 +53,21 @@ impl Lane<'_> {
             Some(Reply::Stored { .. } | Reply::Mismatch { .. } | Reply::Deleted { .. } | Reply::Absent)
             | None => None,
         });
-        let beginnings = self.last.map(|(_, last)| Beginnings::of(&last.value));
-        Some(Growth { seen: seen.collect(), beginnings })
+        let prefixes = self.last.map(|(_, last)| PrefixFingerprints::of(&last.value));
+        Some(PossibleValues { seen: seen.collect(), prefixes })
     }
 }
 
 /// The values that a log can have had. A log only grows, so it has at most one value of each length; reads reveal some of them.
-pub(super) struct Growth {
+pub(super) struct PossibleValues {
     seen: BTreeMap<u32, Content>,
-    beginnings: Option<Beginnings>,
+    prefixes: Option<PrefixFingerprints>,
 }
 
-impl Growth {
+impl PossibleValues {
     /// Whether the log can have had this value.
     pub(super) fn allows(&self, value: Content) -> bool {
-        let beginning = self.beginnings.as_ref().and_then(|beginnings| beginnings.to(value.length()));
+        let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.to(value.length()));
         let seen = self.seen.get(&value.length());
         beginning.is_none_or(|beginning| beginning == value) && seen.is_none_or(|seen| *seen == value)
     }

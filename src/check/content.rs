@@ -26,22 +26,24 @@ impl Content {
 
     /// The content of `bytes`. The length saturates at 4 GiB.
     pub fn of(bytes: &[u8]) -> Self {
-        let fingerprint = bytes.iter().fold(0, |sum, byte| add(times(sum, BASE), u64::from(*byte) + 1));
+        let fingerprint = bytes
+            .iter()
+            .fold(0, |sum, byte| add_mod_prime(multiply_mod_prime(sum, BASE), u64::from(*byte) + 1));
         Self::new(u32::try_from(bytes.len()).unwrap_or(u32::MAX), fingerprint)
     }
 
     /// This content with `more` appended.
     #[must_use]
     pub fn then(self, more: Self) -> Self {
-        let shifted = times(self.fingerprint(), power(more.length));
-        Self::new(self.length.saturating_add(more.length), add(shifted, more.fingerprint()))
+        let shifted = multiply_mod_prime(self.fingerprint(), base_to_the_power(more.length));
+        Self::new(self.length.saturating_add(more.length), add_mod_prime(shifted, more.fingerprint()))
     }
 
     /// The rest after the prefix `front`, such that `front.then(rest)` equals `self`.
-    pub fn behind(self, front: Self) -> Option<Self> {
+    pub fn strip_prefix(self, front: Self) -> Option<Self> {
         let length = self.length.checked_sub(front.length)?;
-        let shifted = times(front.fingerprint(), power(length));
-        Some(Self::new(length, add(self.fingerprint(), PRIME - shifted)))
+        let shifted = multiply_mod_prime(front.fingerprint(), base_to_the_power(length));
+        Some(Self::new(length, add_mod_prime(self.fingerprint(), PRIME - shifted)))
     }
 
     /// The length in bytes.
@@ -71,9 +73,9 @@ impl fmt::Debug for Content {
 }
 
 /// The fingerprints of all prefixes of a value, from which that of any substring can be computed.
-pub struct Beginnings(Vec<Content>);
+pub struct PrefixFingerprints(Vec<Content>);
 
-impl Beginnings {
+impl PrefixFingerprints {
     /// Computes the fingerprints of all prefixes of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         let mut all = Vec::with_capacity(bytes.len() + 1);
@@ -93,27 +95,27 @@ impl Beginnings {
 
     /// `length` bytes from `start`; `None` if out of bounds.
     pub fn part(&self, start: u32, length: u32) -> Option<Content> {
-        self.to(start.checked_add(length)?)?.behind(self.to(start)?)
+        self.to(start.checked_add(length)?)?.strip_prefix(self.to(start)?)
     }
 }
 
-fn add(a: u64, b: u64) -> u64 {
+fn add_mod_prime(a: u64, b: u64) -> u64 {
     let sum = a + b;
     if sum >= PRIME { sum - PRIME } else { sum }
 }
 
-fn times(a: u64, b: u64) -> u64 {
+fn multiply_mod_prime(a: u64, b: u64) -> u64 {
     let product = u128::from(a) * u128::from(b);
-    add((product as u64) & PRIME, (product >> 61) as u64)
+    add_mod_prime((product as u64) & PRIME, (product >> 61) as u64)
 }
 
-fn power(mut exponent: u32) -> u64 {
+fn base_to_the_power(mut exponent: u32) -> u64 {
     let (mut result, mut square) = (1, BASE);
     while exponent > 0 {
         if exponent & 1 == 1 {
-            result = times(result, square);
+            result = multiply_mod_prime(result, square);
         }
-        square = times(square, square);
+        square = multiply_mod_prime(square, square);
         exponent >>= 1;
     }
     result
@@ -127,16 +129,16 @@ mod tests {
     fn parts_make_the_whole() {
         let text: Vec<u8> = (0..=255).cycle().take(3_000).collect();
         let whole = Content::of(&text);
-        let beginnings = Beginnings::of(&text);
+        let prefixes = PrefixFingerprints::of(&text);
         for cut in [0, 1, 2, 63, 64, 1_000, 2_999, 3_000] {
             let (front, back) = (Content::of(&text[..cut]), Content::of(&text[cut..]));
             assert_eq!(front.then(back), whole, "cut at {cut}");
-            assert_eq!(whole.behind(front), Some(back), "cut at {cut}");
-            assert_eq!(beginnings.to(cut as u32), Some(front));
-            assert_eq!(beginnings.part(cut as u32, 3_000 - cut as u32), Some(back));
+            assert_eq!(whole.strip_prefix(front), Some(back), "cut at {cut}");
+            assert_eq!(prefixes.to(cut as u32), Some(front));
+            assert_eq!(prefixes.part(cut as u32, 3_000 - cut as u32), Some(back));
         }
-        assert_eq!(beginnings.to(3_001), None);
-        assert_eq!(Content::EMPTY.behind(whole), None);
+        assert_eq!(prefixes.to(3_001), None);
+        assert_eq!(Content::EMPTY.strip_prefix(whole), None);
         assert_eq!(size_of::<Content>(), 12);
     }
 
@@ -153,8 +155,8 @@ mod tests {
 
     #[test]
     fn sums_stay_below_the_prime() {
-        assert_eq!(add(PRIME - 1, 1), 0);
-        assert_eq!(times(PRIME - 1, PRIME - 1), 1, "minus one squared");
-        assert_eq!(times(1 << 60, 2), 1, "2^61 is one more than the prime");
+        assert_eq!(add_mod_prime(PRIME - 1, 1), 0);
+        assert_eq!(multiply_mod_prime(PRIME - 1, PRIME - 1), 1, "minus one squared");
+        assert_eq!(multiply_mod_prime(1 << 60, 2), 1, "2^61 is one more than the prime");
     }
 }

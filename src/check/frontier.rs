@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use super::by_key::Growth;
+use super::by_key::PossibleValues;
 use super::history::{Call, Operation, Reply};
 use super::model::{State, Version};
 
@@ -17,7 +17,7 @@ pub(super) const STEPS_MAX: u64 = 300_000;
 
 /// An operation in flight.
 #[derive(Clone, Copy)]
-pub(super) struct Pending {
+pub(super) struct PendingOperation {
     /// A bit that is unique among the pending operations.
     pub(super) bit: u64,
     pub(super) operation: Operation,
@@ -25,9 +25,9 @@ pub(super) struct Pending {
 
 /// The result of checking one response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Taken {
+pub(super) enum ResponseCheck {
     /// Some order explains it.
-    Well,
+    Explained,
     /// No order explains it. The frontier is as before.
     Impossible,
     /// The budget ended before an order was found or excluded. The frontier is as before.
@@ -36,19 +36,19 @@ pub(super) enum Taken {
 
 /// Maps (applied operations that have a response, resulting state) to the sets of indeterminate operations that lead there. No
 /// set contains another.
-type Configurations = BTreeMap<(u64, State), Vec<u64>>;
+type ReachableStates = BTreeMap<(u64, State), Vec<u64>>;
 
 pub(super) struct Frontier<'a> {
-    configurations: Configurations,
+    configurations: ReachableStates,
     /// For an append-only key: the values that it can have had.
-    growth: Option<&'a Growth>,
+    possible_values: Option<&'a PossibleValues>,
     steps_left: u64,
 }
 
 impl<'a> Frontier<'a> {
     /// A frontier with `state` as its only state.
-    pub(super) fn new(state: State, growth: Option<&'a Growth>) -> Self {
-        Self { configurations: Self::only(state), growth, steps_left: STEPS_MAX }
+    pub(super) fn new(state: State, possible_values: Option<&'a PossibleValues>) -> Self {
+        Self { configurations: Self::only(state), possible_values, steps_left: STEPS_MAX }
     }
 
     /// Restarts from `state` alone, with no pending operation applied.
@@ -57,17 +57,17 @@ impl<'a> Frontier<'a> {
     }
 
     /// Resets the budget for the next window.
-    pub(super) fn refill(&mut self) {
+    pub(super) fn reset_budget(&mut self) {
         self.steps_left = STEPS_MAX;
     }
 
     /// One of the states, for describing a finding.
-    pub(super) fn example(&self) -> Option<State> {
+    pub(super) fn any_state(&self) -> Option<State> {
         self.configurations.keys().next().map(|(_, state)| *state)
     }
 
     /// Returns the indeterminate operations among `bits` that are applied in every state, and stops tracking them.
-    pub(super) fn retire(&mut self, bits: u64) -> u64 {
+    pub(super) fn retire_applied(&mut self, bits: u64) -> u64 {
         let done = self.configurations.values().flatten().fold(bits, |done, unknown| done & unknown);
         for unknown in self.configurations.values_mut().flatten() {
             *unknown &= !done;
@@ -76,13 +76,17 @@ impl<'a> Frontier<'a> {
     }
 
     /// Checks the response to `target`, which may have taken effect after any of the pending `others`, indeterminate or not.
-    pub(super) fn take(&mut self, target: Pending, others: &[Pending]) -> Taken {
-        let mut search = Search {
+    pub(super) fn check_response(
+        &mut self,
+        target: PendingOperation,
+        others: &[PendingOperation],
+    ) -> ResponseCheck {
+        let mut search = ResponseSearch {
             target,
             others,
             alone: others.iter().all(|other| other.operation.reply().is_none()),
-            growth: self.growth,
-            longest: longest(&target.operation),
+            possible_values: self.possible_values,
+            longest: max_value_length(&target.operation),
             seen: BTreeMap::new(),
             queue: VecDeque::new(),
             result: BTreeMap::new(),
@@ -90,50 +94,50 @@ impl<'a> Frontier<'a> {
         for ((known, state), unknowns) in &self.configurations {
             for unknown in unknowns {
                 if known & target.bit != 0 {
-                    insert(&mut search.result, (known & !target.bit, *state), *unknown);
+                    insert_unless_subsumed(&mut search.result, (known & !target.bit, *state), *unknown);
                 } else {
                     search.visit((*known, *state), *unknown);
                 }
             }
         }
         if !search.run(&mut self.steps_left) {
-            return Taken::OutOfBudget;
+            return ResponseCheck::OutOfBudget;
         }
         if search.result.is_empty() {
-            return Taken::Impossible;
+            return ResponseCheck::Impossible;
         }
         self.configurations = search.result;
-        Taken::Well
+        ResponseCheck::Explained
     }
 
-    fn only(state: State) -> Configurations {
+    fn single_state(state: State) -> ReachableStates {
         BTreeMap::from([((0, state), vec![0])])
     }
 }
 
 /// The search for one response.
-struct Search<'a> {
-    target: Pending,
-    others: &'a [Pending],
+struct ResponseSearch<'a> {
+    target: PendingOperation,
+    others: &'a [PendingOperation],
     /// All other pending operations are indeterminate.
     alone: bool,
-    growth: Option<&'a Growth>,
+    possible_values: Option<&'a PossibleValues>,
     /// A longer append-only value cannot lead to the value that the target read.
     longest: u32,
-    seen: Configurations,
+    seen: ReachableStates,
     queue: VecDeque<((u64, State), u64)>,
-    result: Configurations,
+    result: ReachableStates,
 }
 
-impl Search<'_> {
+impl ResponseSearch<'_> {
     /// `false`: out of budget.
     fn run(&mut self, steps_left: &mut u64) -> bool {
         while let Some(((known, state), unknown)) = self.queue.pop_front() {
             let Some(left) = steps_left.checked_sub(1 + self.others.len() as u64) else { return false };
             *steps_left = left;
             if let Some(next) = self.step(state, &self.target.operation) {
-                insert(&mut self.result, (known, next), unknown);
-                if self.is_settled(state) {
+                insert_unless_subsumed(&mut self.result, (known, next), unknown);
+                if self.needs_no_reordering(state) {
                     continue;
                 }
             }
@@ -149,15 +153,15 @@ impl Search<'_> {
     }
 
     fn visit(&mut self, at: (u64, State), unknown: u64) {
-        if insert(&mut self.seen, at, unknown) {
+        if insert_unless_subsumed(&mut self.seen, at, unknown) {
             self.queue.push_back((at, unknown));
         }
     }
 
     fn step(&self, state: State, operation: &Operation) -> Option<State> {
-        state.step(operation).filter(|next| match (next, self.growth) {
-            (State::Present { value, .. }, Some(growth)) => {
-                value.length() <= self.longest && growth.allows(*value)
+        state.step(operation).filter(|next| match (next, self.possible_values) {
+            (State::Present { value, .. }, Some(possible_values)) => {
+                value.length() <= self.longest && possible_values.allows(*value)
             }
             (State::Any | State::Absent(_) | State::Present { .. }, _) => true,
         })
@@ -166,7 +170,7 @@ impl Search<'_> {
     /// Whether the target, which is possible in this state, need not also be tried after other operations. True for a get of a
     /// known version: an earlier write would change the version, and a read may as well come later. True for a put if all other
     /// pending operations are indeterminate, so that none could have read the value that it overwrites.
-    fn is_settled(&self, state: State) -> bool {
+    fn needs_no_reordering(&self, state: State) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
             (Call::Get, Some(Reply::Found { version: told, .. })) => {
                 matches!(state, State::Present { version: Version::Known(version), .. } if version == told)
@@ -178,7 +182,7 @@ impl Search<'_> {
 }
 
 /// The maximum length of an append-only value at the time of this response.
-fn longest(target: &Operation) -> u32 {
+fn max_value_length(target: &Operation) -> u32 {
     match target.reply() {
         Some(Reply::Found { value, .. }) => value.length(),
         Some(Reply::Absent) => 0,
@@ -187,9 +191,9 @@ fn longest(target: &Operation) -> u32 {
 }
 
 /// Inserts and returns `true`, unless a subset of `unknown` already leads to this state or to one at least as permissive.
-fn insert(configurations: &mut Configurations, at: (u64, State), unknown: u64) -> bool {
+fn insert_unless_subsumed(configurations: &mut ReachableStates, at: (u64, State), unknown: u64) -> bool {
     let (known, state) = at;
-    let mut ways = configurations.range((known, state.freest())..=at).flat_map(|(_, ways)| ways);
+    let mut ways = configurations.range((known, state.with_lowest_version())..=at).flat_map(|(_, ways)| ways);
     if ways.any(|way| way & !unknown == 0) {
         return false;
     }

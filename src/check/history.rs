@@ -153,7 +153,7 @@ impl fmt::Display for Operation {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Last {
     /// The position of that get in the history.
-    pub place: usize,
+    pub position: usize,
     /// Empty where the key is absent.
     pub value: Vec<u8>,
 }
@@ -195,9 +195,9 @@ impl History {
         self.operations.len() - 1
     }
 
-    /// Sets the outcome of the operation at `place`.
-    pub fn end(&mut self, place: usize, outcome: Outcome) {
-        if let Some(operation) = self.operations.get_mut(place) {
+    /// Sets the outcome of the operation at `position`.
+    pub fn end(&mut self, position: usize, outcome: Outcome) {
+        if let Some(operation) = self.operations.get_mut(position) {
             operation.outcome = outcome;
         }
     }
@@ -217,10 +217,10 @@ impl History {
         self.operations.is_empty()
     }
 
-    /// Marks the get at `place` as the last of its key. `value` is what it read, empty if the key was absent.
-    pub fn set_last(&mut self, place: usize, value: Vec<u8>) {
-        if let Some(operation) = self.operations.get(place) {
-            self.last.insert(operation.key, Last { place, value });
+    /// Marks the get at `position` as the last of its key. `value` is what it read, empty if the key was absent.
+    pub fn set_last(&mut self, position: usize, value: Vec<u8>) {
+        if let Some(operation) = self.operations.get(position) {
+            self.last.insert(operation.key, Last { position, value });
         }
     }
 
@@ -237,7 +237,7 @@ impl History {
         self.operations.extend(
             other.operations.into_iter().map(|operation| Operation { key: here(operation.key), ..operation }),
         );
-        let shifted = |last: Last| Last { place: last.place + behind, ..last };
+        let shifted = |last: Last| Last { position: last.position + behind, ..last };
         self.last.extend(other.last.into_iter().map(|(key, last)| (here(key), shifted(last))));
     }
 }
@@ -258,11 +258,11 @@ mod tests {
         let there = other.key(b"b");
         assert_eq!(there, KeyId(0));
         one.push(get(a));
-        let place = other.push(get(there));
-        other.set_last(place, b"x".to_vec());
+        let position = other.push(get(there));
+        other.set_last(position, b"x".to_vec());
         one.extend(other);
         assert_eq!(one.operations().iter().map(|found| found.key).collect::<Vec<_>>(), [a, b]);
-        assert_eq!(one.last(b), Some(&Last { place: 1, value: b"x".to_vec() }));
+        assert_eq!(one.last(b), Some(&Last { position: 1, value: b"x".to_vec() }));
         assert_eq!(one.last(a), None);
         assert_eq!((one.name(b), one.len(), one.keys().count()), (&b"b"[..], 2, 2));
         assert_eq!(one.name(KeyId(9)), b"");
@@ -272,10 +272,10 @@ mod tests {
     fn an_outcome_may_come_later() {
         let mut history = History::default();
         let key = history.key(b"a");
-        let place = history.push(get(key));
-        assert_eq!(history.operations()[place].returned_ns(), None);
-        history.end(place, Outcome::Done { returned_ns: 5, index: 2, reply: Reply::Absent });
-        let done = history.operations()[place];
+        let position = history.push(get(key));
+        assert_eq!(history.operations()[position].returned_ns(), None);
+        history.end(position, Outcome::Done { returned_ns: 5, index: 2, reply: Reply::Absent });
+        let done = history.operations()[position];
         assert_eq!((done.returned_ns(), done.index(), done.reply()), (Some(5), Some(2), Some(Reply::Absent)));
         assert_eq!(done.to_string(), "c1-000007");
     }

@@ -26,23 +26,23 @@ pub(super) enum Version {
 }
 
 impl Version {
-    fn least(self) -> u64 {
+    fn lower_bound(self) -> u64 {
         match self {
             Self::Known(version) | Self::Above(version) => version,
         }
     }
 
-    /// Whether the version can be `told`; 0 means not reported.
-    fn may_be(self, told: u64) -> bool {
+    /// Whether the version can be `reported`; 0 means not reported.
+    fn may_be(self, reported: u64) -> bool {
         match self {
-            _ if told == 0 => true,
-            Self::Known(version) => version == told,
-            Self::Above(version) => told > version,
+            _ if reported == 0 => true,
+            Self::Known(version) => version == reported,
+            Self::Above(version) => reported > version,
         }
     }
 
-    fn pinned(self, told: u64) -> Self {
-        if told == 0 { self } else { Self::Known(told) }
+    fn narrowed_to(self, reported: u64) -> Self {
+        if reported == 0 { self } else { Self::Known(reported) }
     }
 }
 
@@ -54,19 +54,21 @@ impl State {
     /// `None` means that it would change nothing.
     pub(super) fn step(self, operation: &Operation) -> Option<Self> {
         match operation.reply() {
-            None => self.step_unseen(operation.call),
+            None => self.step_without_response(operation.call),
             Some(Reply::Stored { version }) => self.step_stored(operation.call, version),
             Some(Reply::Mismatch { current }) => match operation.call {
-                Call::Compare { version, .. } if version != current => self.seen_at(current),
+                Call::Compare { version, .. } if version != current => self.narrowed_to_version(current),
                 Call::Compare { .. } | Call::Put(_) | Call::Append(_) | Call::Delete | Call::Get => None,
             },
             Some(Reply::Deleted { existed }) => match (operation.call, existed) {
-                (Call::Delete, true) => self.removed(),
-                (Call::Delete, false) => self.seen_at(0),
+                (Call::Delete, true) => self.after_delete(),
+                (Call::Delete, false) => self.narrowed_to_version(0),
                 (Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Get, _) => None,
             },
-            Some(Reply::Absent) if operation.call == Call::Get => self.seen_at(0),
-            Some(Reply::Found { version, value }) if operation.call == Call::Get => self.seen(version, value),
+            Some(Reply::Absent) if operation.call == Call::Get => self.narrowed_to_version(0),
+            Some(Reply::Found { version, value }) if operation.call == Call::Get => {
+                self.narrowed_to_read(version, value)
+            }
             Some(Reply::Absent | Reply::Found { .. }) => None,
         }
     }
@@ -76,13 +78,13 @@ impl State {
         match self {
             Self::Any => 0,
             Self::Absent(version) => version,
-            Self::Present { version, .. } => version.least(),
+            Self::Present { version, .. } => version.lower_bound(),
         }
     }
 
     /// This state with the lower bound of its version relaxed to 0. Every state that sorts between the result and `self` has the
     /// same content, and allows every response that `self` allows.
-    pub(super) fn freest(self) -> Self {
+    pub(super) fn with_lowest_version(self) -> Self {
         match self {
             Self::Present { value, version: Version::Above(_) } => {
                 Self::Present { value, version: Version::Above(0) }
@@ -92,30 +94,33 @@ impl State {
         }
     }
 
-    fn step_stored(self, call: Call, told: u64) -> Option<Self> {
+    fn step_stored(self, call: Call, reported: u64) -> Option<Self> {
         let before = match call {
             Call::Put(_) | Call::Append(_) => self,
-            Call::Compare { version, .. } => self.seen_at(version)?,
+            Call::Compare { version, .. } => self.narrowed_to_version(version)?,
             Call::Delete | Call::Get => return None,
         };
         let least = before.least_version();
-        (told == 0 || told > least).then(|| before.holding(call, Version::Above(least).pinned(told)))
+        (reported == 0 || reported > least)
+            .then(|| before.after_store(call, Version::Above(least).narrowed_to(reported)))
     }
 
-    fn step_unseen(self, call: Call) -> Option<Self> {
+    fn step_without_response(self, call: Call) -> Option<Self> {
         match call {
-            Call::Put(_) | Call::Append(_) => Some(self.holding(call, Version::Above(self.least_version()))),
-            Call::Compare { version, .. } => {
-                let matched = self.seen_at(version)?;
-                Some(matched.holding(call, Version::Above(matched.least_version())))
+            Call::Put(_) | Call::Append(_) => {
+                Some(self.after_store(call, Version::Above(self.least_version())))
             }
-            Call::Delete => self.removed(),
+            Call::Compare { version, .. } => {
+                let matched = self.narrowed_to_version(version)?;
+                Some(matched.after_store(call, Version::Above(matched.least_version())))
+            }
+            Call::Delete => self.after_delete(),
             Call::Get => None,
         }
     }
 
     /// The state after a write that stores something.
-    fn holding(self, call: Call, version: Version) -> Self {
+    fn after_store(self, call: Call, version: Version) -> Self {
         let value = match (call, self) {
             (Call::Put(value) | Call::Compare { value, .. }, _) => value,
             (Call::Append(_), Self::Any) => return Self::Any,
@@ -126,32 +131,34 @@ impl State {
         Self::Present { value, version }
     }
 
-    fn removed(self) -> Option<Self> {
+    fn after_delete(self) -> Option<Self> {
         match self {
             Self::Any => Some(Self::Absent(0)),
             Self::Absent(_) => None,
-            Self::Present { version, .. } => Some(Self::Absent(version.least())),
+            Self::Present { version, .. } => Some(Self::Absent(version.lower_bound())),
         }
     }
 
-    /// This state with its version narrowed to `told`, if possible; 0: the key is absent.
-    fn seen_at(self, told: u64) -> Option<Self> {
+    /// This state with its version narrowed to `reported`, if possible; 0: the key is absent.
+    fn narrowed_to_version(self, reported: u64) -> Option<Self> {
         match self {
-            Self::Any if told == 0 => Some(Self::Absent(0)),
+            Self::Any if reported == 0 => Some(Self::Absent(0)),
             Self::Any => Some(Self::Any),
-            Self::Absent(_) => (told == 0).then_some(self),
-            Self::Present { value, version } => (told != 0 && version.may_be(told))
-                .then(|| Self::Present { value, version: version.pinned(told) }),
+            Self::Absent(_) => (reported == 0).then_some(self),
+            Self::Present { value, version } => (reported != 0 && version.may_be(reported))
+                .then(|| Self::Present { value, version: version.narrowed_to(reported) }),
         }
     }
 
     /// This state narrowed to the result of a get, if possible; version 0 means not reported.
-    fn seen(self, told: u64, found: Content) -> Option<Self> {
+    fn narrowed_to_read(self, reported: u64, found: Content) -> Option<Self> {
         match self {
-            Self::Any => Some(Self::Present { value: found, version: Version::Above(0).pinned(told) }),
+            Self::Any => {
+                Some(Self::Present { value: found, version: Version::Above(0).narrowed_to(reported) })
+            }
             Self::Absent(_) => None,
-            Self::Present { value, version } => (value == found && version.may_be(told))
-                .then(|| Self::Present { value, version: version.pinned(told) }),
+            Self::Present { value, version } => (value == found && version.may_be(reported))
+                .then(|| Self::Present { value, version: version.narrowed_to(reported) }),
         }
     }
 }

@@ -6,20 +6,20 @@
 //! | a register: never appended to | the versions                                       |
 //!
 //! Either order gives an operation a *place*. An operation invoked after another had returned must not have an earlier place: see
-//! [`Floor`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the other
+//! [`RealTimeFloor`]. A key with both appends and puts, or with one token in two writes, shows no order and is left to the other
 //! checkers.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::by_key::Lane;
-use super::content::{Beginnings, Content};
+use super::by_key::KeyHistory;
+use super::content::{Content, PrefixFingerprints};
 use super::findings::{Findings, Kind};
 use super::history::{Call, Operation, Outcome, Reply};
-use super::real_time::Floor;
+use super::real_time::RealTimeFloor;
 
 /// Checks one key; `false` where it shows no order.
-pub(super) fn check(lane: &Lane<'_>, findings: &mut Findings) -> bool {
-    let writes = || lane.operations.iter().filter(|operation| operation.is_write());
+pub(super) fn check(key_history: &KeyHistory<'_>, findings: &mut Findings) -> bool {
+    let writes = || key_history.operations.iter().filter(|operation| operation.is_write());
     let tokens: BTreeMap<Content, &Operation> =
         writes().filter_map(|write| Some((write.written()?, *write))).collect();
     let is_log = writes().all(|write| matches!(write.call, Call::Append(_)));
@@ -29,20 +29,20 @@ pub(super) fn check(lane: &Lane<'_>, findings: &mut Findings) -> bool {
         return false;
     }
     match has_append {
-        true => Log::check(lane, &tokens, findings),
+        true => AppendOnlyValue::check(key_history, &tokens, findings),
         false => {
-            check_register(lane, &tokens, findings);
+            check_register(key_history, &tokens, findings);
             true
         }
     }
 }
 
 /// A log's last value, split into tokens.
-struct Log<'a> {
-    lane: &'a Lane<'a>,
+struct AppendOnlyValue<'a> {
+    key_history: &'a KeyHistory<'a>,
     last: &'a Operation,
     /// The first place of each token, counted from 1.
-    places: BTreeMap<Content, u64>,
+    positions: BTreeMap<Content, u64>,
     /// At each place: the append, and the log's value right after it.
     order: Vec<(&'a Operation, Content)>,
     /// The place whose append made this value of the log.
@@ -51,18 +51,22 @@ struct Log<'a> {
     sent: Vec<u64>,
 }
 
-impl<'a> Log<'a> {
-    fn check(lane: &'a Lane<'a>, tokens: &BTreeMap<Content, &'a Operation>, findings: &mut Findings) -> bool {
-        let Some((operation, last)) = lane.last else { return false };
+impl<'a> AppendOnlyValue<'a> {
+    fn check(
+        key_history: &'a KeyHistory<'a>,
+        tokens: &BTreeMap<Content, &'a Operation>,
+        findings: &mut Findings,
+    ) -> bool {
+        let Some((operation, last)) = key_history.last else { return false };
         let mut log = Self {
-            lane,
+            key_history,
             last: operation,
-            places: BTreeMap::new(),
+            positions: BTreeMap::new(),
             order: Vec::new(),
             ends: BTreeMap::from([(Content::EMPTY, 0)]),
             sent: vec![0],
         };
-        if !log.take_apart(&last.value, tokens, findings) {
+        if !log.split_into_tokens(&last.value, tokens, findings) {
             return false;
         }
         log.check_tokens(tokens, findings);
@@ -72,51 +76,51 @@ impl<'a> Log<'a> {
     }
 
     /// `false` where the bytes can be read as tokens in two ways.
-    fn take_apart(
+    fn split_into_tokens(
         &mut self,
         value: &[u8],
         tokens: &BTreeMap<Content, &'a Operation>,
         findings: &mut Findings,
     ) -> bool {
-        let beginnings = Beginnings::of(value);
+        let prefixes = PrefixFingerprints::of(value);
         let lengths: BTreeSet<u32> = tokens.keys().map(|token| token.length()).collect();
-        let (mut start, mut strange) = (0, false);
+        let (mut start, mut unknown_bytes) = (0, false);
         while (start as usize) < value.len() {
-            let parts = lengths.iter().filter_map(|length| beginnings.part(start, *length));
+            let parts = lengths.iter().filter_map(|length| prefixes.part(start, *length));
             let mut found = parts.filter_map(|part| Some((part, *tokens.get(&part)?)));
             let Some((token, append)) = found.next() else {
-                if !strange {
-                    let name = &self.lane.name;
+                if !unknown_bytes {
+                    let name = &self.key_history.name;
                     findings.note(Kind::NeverSent, || format!("{name} has unsent data at byte {start}"));
                 }
-                (start, strange) = (start + 1, true);
+                (start, unknown_bytes) = (start + 1, true);
                 continue;
             };
             if found.next().is_some() {
                 return false;
             }
-            (start, strange) = (start + token.length(), false);
-            self.stand(token, append, beginnings.to(start).unwrap_or(Content::EMPTY), findings);
+            (start, unknown_bytes) = (start + token.length(), false);
+            self.record_token(token, append, prefixes.to(start).unwrap_or(Content::EMPTY), findings);
         }
         true
     }
 
-    fn stand(&mut self, token: Content, append: &'a Operation, end: Content, findings: &mut Findings) {
+    fn record_token(&mut self, token: Content, append: &'a Operation, end: Content, findings: &mut Findings) {
         self.order.push((append, end));
-        let place = self.order.len() as u64;
-        self.ends.insert(end, place);
+        let position = self.order.len() as u64;
+        self.ends.insert(end, position);
         let latest = self.sent.last().copied().unwrap_or(0);
         self.sent.push(latest.max(append.invoked_ns));
-        if *self.places.entry(token).or_insert(place) != place {
-            findings.note(Kind::Doubled, || format!("{append} appears in {} twice", self.lane.name));
+        if *self.positions.entry(token).or_insert(position) != position {
+            findings.note(Kind::Doubled, || format!("{append} appears in {} twice", self.key_history.name));
         }
     }
 
     /// Every acknowledged token is in the last value, and no refused one.
     fn check_tokens(&self, tokens: &BTreeMap<Content, &'a Operation>, findings: &mut Findings) {
-        let name = &self.lane.name;
+        let name = &self.key_history.name;
         for (token, append) in tokens {
-            let is_there = self.places.contains_key(token);
+            let is_there = self.positions.contains_key(token);
             match append.outcome {
                 Outcome::Refused { .. } if is_there => {
                     findings.note(Kind::NeverSent, || {
@@ -134,14 +138,14 @@ impl<'a> Log<'a> {
     /// A token that was acknowledged before another one was sent has the earlier place, and versions rise with places.
     fn check_order(&self, findings: &mut Findings) {
         let (mut latest_invoked, mut highest_version) = (0, 0);
-        for (place, (append, _)) in (1..).zip(&self.order) {
-            if self.place_of(append) != Some(place) {
+        for (position, (append, _)) in (1..).zip(&self.order) {
+            if self.position_of(append) != Some(position) {
                 continue;
             }
             if let Outcome::Done { returned_ns, reply: Reply::Stored { version }, .. } = append.outcome {
                 if returned_ns < latest_invoked || version != 0 && version <= highest_version {
-                    let name = &self.lane.name;
-                    findings.note(Kind::Reordered, || format!("{append} at place {place} of {name}"));
+                    let name = &self.key_history.name;
+                    findings.note(Kind::Reordered, || format!("{append} at place {position} of {name}"));
                 }
                 highest_version = highest_version.max(version);
             }
@@ -149,32 +153,33 @@ impl<'a> Log<'a> {
         }
     }
 
-    fn place_of(&self, append: &Operation) -> Option<u64> {
-        self.places.get(&append.written()?).copied()
+    fn position_of(&self, append: &Operation) -> Option<u64> {
+        self.positions.get(&append.written()?).copied()
     }
 
     fn check_reads(&self, tokens: &BTreeMap<Content, &'a Operation>, findings: &mut Findings) {
         let acknowledged = tokens.values().filter(|append| append.reply().is_some());
-        let mut steps: Vec<(u64, u64)> =
-            acknowledged.filter_map(|append| Some((append.returned_ns()?, self.place_of(append)?))).collect();
+        let mut steps: Vec<(u64, u64)> = acknowledged
+            .filter_map(|append| Some((append.returned_ns()?, self.position_of(append)?)))
+            .collect();
         let mut placed = Vec::new();
-        for read in &self.lane.operations {
+        for read in &self.key_history.operations {
             let Outcome::Done { returned_ns, .. } = read.outcome else { continue };
-            let Some((version, value)) = read.reply().and_then(found) else { continue };
+            let Some((version, value)) = read.reply().and_then(read_result) else { continue };
             match self.ends.get(&value) {
-                Some(place) => placed.push((*read, returned_ns, version, *place)),
+                Some(position) => placed.push((*read, returned_ns, version, *position)),
                 // A read concurrent with the last get may have seen a longer value.
                 None if returned_ns >= self.last.invoked_ns => {}
                 None => findings.note(Kind::TornRead, || {
-                    let (length, name) = (value.length(), &self.lane.name);
+                    let (length, name) = (value.length(), &self.key_history.name);
                     format!("{length} bytes of {name}, not a prefix of its last value, by {read}")
                 }),
             }
         }
-        steps.extend(placed.iter().map(|(_, returned_ns, _, place)| (*returned_ns, *place)));
-        let floor = Floor::new(steps);
-        for (read, returned_ns, version, place) in placed {
-            self.check_read(read, returned_ns, (version, place), floor.at(read.invoked_ns), findings);
+        steps.extend(placed.iter().map(|(_, returned_ns, _, position)| (*returned_ns, *position)));
+        let floor = RealTimeFloor::new(steps);
+        for (read, returned_ns, version, position) in placed {
+            self.check_read(read, returned_ns, (version, position), floor.at(read.invoked_ns), findings);
         }
     }
 
@@ -182,25 +187,25 @@ impl<'a> Log<'a> {
         &self,
         read: &Operation,
         returned_ns: u64,
-        (version, place): (u64, u64),
+        (version, position): (u64, u64),
         least: u64,
         findings: &mut Findings,
     ) {
-        let name = &self.lane.name;
+        let name = &self.key_history.name;
         // `check_tokens` has counted what the last get lacks.
         let is_last = *read == *self.last;
-        if place < least && !is_last {
+        if position < least && !is_last {
             findings.note(Kind::StaleRead, || {
-                format!("{place} tokens of {name}, {least} were known before, by {read}")
+                format!("{position} tokens of {name}, {least} were known before, by {read}")
             });
         }
-        if self.sent.get(place as usize).is_some_and(|sent| *sent > returned_ns) {
+        if self.sent.get(position as usize).is_some_and(|sent| *sent > returned_ns) {
             findings.note(Kind::NeverSent, || {
-                format!("{place} tokens of {name}, read before the last was sent, by {read}")
+                format!("{position} tokens of {name}, read before the last was sent, by {read}")
             });
         }
         // A log whose last token was acknowledged has the version that the acknowledgement named.
-        let append = place.checked_sub(1).and_then(|before| self.order.get(before as usize));
+        let append = position.checked_sub(1).and_then(|before| self.order.get(before as usize));
         if let Some(Reply::Stored { version: named }) = append.and_then(|(append, _)| append.reply())
             && !is_last
             && named != version
@@ -215,7 +220,7 @@ impl<'a> Log<'a> {
 }
 
 /// The version and value that a get returned; 0 and empty if the key was absent.
-fn found(reply: Reply) -> Option<(u64, Content)> {
+fn read_result(reply: Reply) -> Option<(u64, Content)> {
     match reply {
         Reply::Absent => Some((0, Content::EMPTY)),
         Reply::Found { version, value } => Some((version, value)),
@@ -233,21 +238,25 @@ fn version_of(reply: Reply) -> Option<u64> {
     }
 }
 
-fn check_register(lane: &Lane<'_>, tokens: &BTreeMap<Content, &Operation>, findings: &mut Findings) {
-    let name = &lane.name;
-    let mut versions = Versions::default();
+fn check_register(
+    key_history: &KeyHistory<'_>,
+    tokens: &BTreeMap<Content, &Operation>,
+    findings: &mut Findings,
+) {
+    let name = &key_history.name;
+    let mut versions = TokenVersions::default();
     let mut steps = Vec::new();
-    for operation in &lane.operations {
+    for operation in &key_history.operations {
         let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let Some(version) = version_of(reply) else { continue };
         steps.push((returned_ns, version));
         if let (Reply::Stored { .. }, Some(token)) = (reply, operation.written()) {
-            versions.learn(name, token, operation, version, findings);
+            versions.record_version(name, token, operation, version, findings);
         }
     }
-    let floor = Floor::new(steps);
-    let removed = lane.operations.iter().any(|operation| operation.call == Call::Delete);
-    for operation in &lane.operations {
+    let floor = RealTimeFloor::new(steps);
+    let removed = key_history.operations.iter().any(|operation| operation.call == Call::Delete);
+    for operation in &key_history.operations {
         let Outcome::Done { returned_ns, reply, .. } = operation.outcome else { continue };
         let least = floor.at(operation.invoked_ns);
         let version = match reply {
@@ -263,13 +272,13 @@ fn check_register(lane: &Lane<'_>, tokens: &BTreeMap<Content, &Operation>, findi
             Reply::Mismatch { current } => current,
             Reply::Absent => 0,
             Reply::Found { version, value } => {
-                let read = Seen { returned_ns, version, value };
+                let read = ObservedRead { returned_ns, version, value };
                 check_value(name, tokens, &read, &mut versions, findings);
                 version
             }
         };
         if version < least {
-            let is_last = lane.last.is_some_and(|(last, _)| last == *operation);
+            let is_last = key_history.last.is_some_and(|(last, _)| last == *operation);
             let kind = if is_last { Kind::Lost } else { Kind::StaleRead };
             findings.note(kind, || {
                 format!("{name} at version {version}, {least} was known before, by {operation}")
@@ -278,7 +287,7 @@ fn check_register(lane: &Lane<'_>, tokens: &BTreeMap<Content, &Operation>, findi
     }
 }
 
-struct Seen {
+struct ObservedRead {
     returned_ns: u64,
     version: u64,
     value: Content,
@@ -287,8 +296,8 @@ struct Seen {
 fn check_value(
     name: &str,
     tokens: &BTreeMap<Content, &Operation>,
-    read: &Seen,
-    versions: &mut Versions,
+    read: &ObservedRead,
+    versions: &mut TokenVersions,
     findings: &mut Findings,
 ) {
     match tokens.get(&read.value) {
@@ -302,20 +311,20 @@ fn check_value(
         {
             findings.note(Kind::NeverSent, || format!("{write} in {name}, refused or not sent yet"));
         }
-        Some(write) => versions.learn(name, read.value, write, read.version, findings),
+        Some(write) => versions.record_version(name, read.value, write, read.version, findings),
     }
 }
 
 /// A token is put once, so it has one version, and a version has one token.
 #[derive(Default)]
-struct Versions {
+struct TokenVersions {
     of: BTreeMap<Content, u64>,
     owner: BTreeMap<u64, Content>,
-    told: BTreeSet<Content>,
+    reported: BTreeSet<Content>,
 }
 
-impl Versions {
-    fn learn(
+impl TokenVersions {
+    fn record_version(
         &mut self,
         name: &str,
         token: Content,
@@ -326,9 +335,9 @@ impl Versions {
         let known = *self.of.entry(token).or_insert(version);
         if known != version {
             // Many reads may see the same second version: it is one fault.
-            if self.told.insert(token) {
-                let words = || format!("{write} in {name} at version {version} and at version {known}");
-                findings.note(Kind::Doubled, words);
+            if self.reported.insert(token) {
+                let description = || format!("{write} in {name} at version {version} and at version {known}");
+                findings.note(Kind::Doubled, description);
             }
             return;
         }

@@ -6,9 +6,9 @@
 //! key: eight clients with occasional indeterminate writes stay within the budget.
 
 use super::budget::Budget;
-use super::by_key::{Growth, Lane};
+use super::by_key::{KeyHistory, PossibleValues};
 use super::findings::{Findings, Kind};
-use super::frontier::{Frontier, Pending, Taken};
+use super::frontier::{Frontier, PendingOperation, ResponseCheck};
 use super::history::{Call, Operation, Outcome};
 use super::model::State;
 
@@ -20,21 +20,25 @@ const PENDING_MAX: usize = 64;
 const NAMES_MAX: usize = 10;
 
 /// Checks one key, up to the first response that no order explains.
-pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Findings) -> Budget {
+pub(super) fn check(
+    key_history: &KeyHistory<'_>,
+    possible_values: Option<&PossibleValues>,
+    findings: &mut Findings,
+) -> Budget {
     let mut search = Search {
-        lane,
-        frontier: Frontier::new(State::NEW, growth),
+        key_history,
+        frontier: Frontier::new(State::NEW, possible_values),
         pending: Vec::new(),
         free: u64::MAX,
-        lost: false,
-        hopeless: false,
-        answers: 0,
+        is_out_of_budget: false,
+        has_too_many_pending: false,
+        responses: 0,
         windows: Budget::default(),
     };
-    for (_, is_end, operation) in events(lane) {
+    for (_, is_end, operation) in events(key_history) {
         match is_end {
-            false => search.begins(operation),
-            true if search.ends(operation, findings) => {}
+            false => search.on_invocation(operation),
+            true if search.on_return(operation, findings) => {}
             true => break,
         }
     }
@@ -43,9 +47,9 @@ pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Fin
 }
 
 /// Events as (time, is a return, operation). An operation that returns just as another is invoked is concurrent with it.
-fn events<'a>(lane: &Lane<'a>) -> Vec<(u64, bool, &'a Operation)> {
-    let mut events = Vec::with_capacity(lane.operations.len() * 2);
-    for operation in &lane.operations {
+fn events<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, &'a Operation)> {
+    let mut events = Vec::with_capacity(key_history.operations.len() * 2);
+    for operation in &key_history.operations {
         match operation.outcome {
             Outcome::Refused { .. } => {}
             Outcome::Unknown if operation.call == Call::Get => {}
@@ -61,59 +65,59 @@ fn events<'a>(lane: &Lane<'a>) -> Vec<(u64, bool, &'a Operation)> {
 }
 
 struct Search<'a> {
-    lane: &'a Lane<'a>,
+    key_history: &'a KeyHistory<'a>,
     frontier: Frontier<'a>,
-    pending: Vec<Pending>,
+    pending: Vec<PendingOperation>,
     /// Bits not assigned to a pending operation.
     free: u64,
     /// This window ran out of budget: nothing is checked until only indeterminate operations are pending.
-    lost: bool,
+    is_out_of_budget: bool,
     /// Too many operations are pending to track: the rest of the key's history is unknown.
-    hopeless: bool,
+    has_too_many_pending: bool,
     /// Responses so far in this window.
-    answers: u64,
+    responses: u64,
     windows: Budget,
 }
 
 impl Search<'_> {
-    fn begins(&mut self, operation: &Operation) {
+    fn on_invocation(&mut self, operation: &Operation) {
         if self.pending.len() == PENDING_MAX {
-            (self.lost, self.hopeless) = (true, true);
+            (self.is_out_of_budget, self.has_too_many_pending) = (true, true);
         }
-        if !self.hopeless {
+        if !self.has_too_many_pending {
             let bit = 1 << self.free.trailing_zeros();
             self.free &= !bit;
-            self.pending.push(Pending { bit, operation: *operation });
+            self.pending.push(PendingOperation { bit, operation: *operation });
         }
     }
 
     /// `false`: no order explains the response.
-    fn ends(&mut self, operation: &Operation, findings: &mut Findings) -> bool {
-        self.answers += 1;
+    fn on_return(&mut self, operation: &Operation, findings: &mut Findings) -> bool {
+        self.responses += 1;
         let at = self.pending.iter().position(|pending| pending.operation == *operation);
         let Some(target) = at.map(|at| self.pending.swap_remove(at)) else { return true };
         self.free |= target.bit;
-        if !self.lost {
-            match self.frontier.take(target, &self.pending) {
-                Taken::Well => self.retire(),
-                Taken::Impossible => {
+        if !self.is_out_of_budget {
+            match self.frontier.check_response(target, &self.pending) {
+                ResponseCheck::Explained => self.retire_applied(),
+                ResponseCheck::Impossible => {
                     findings.note(Kind::NoOrder, || self.describe(operation));
                     return false;
                 }
-                Taken::OutOfBudget => self.lost = true,
+                ResponseCheck::OutOfBudget => self.is_out_of_budget = true,
             }
         }
         let is_quiet = self.pending.iter().all(|pending| pending.operation.reply().is_none());
-        let is_full = self.answers >= WINDOW_MAX && !self.lost;
-        if (is_quiet || is_full) && !self.hopeless {
+        let is_full = self.responses >= WINDOW_MAX && !self.is_out_of_budget;
+        if (is_quiet || is_full) && !self.has_too_many_pending {
             self.close_window();
         }
         true
     }
 
-    fn retire(&mut self) {
+    fn retire_applied(&mut self) {
         let unknown = self.pending.iter().filter(|pending| pending.operation.reply().is_none());
-        let done = self.frontier.retire(unknown.fold(0, |bits, pending| bits | pending.bit));
+        let done = self.frontier.retire_applied(unknown.fold(0, |bits, pending| bits | pending.bit));
         if done != 0 {
             self.pending.retain(|pending| pending.bit & done == 0);
             self.free |= done;
@@ -121,18 +125,18 @@ impl Search<'_> {
     }
 
     fn close_window(&mut self) {
-        if self.answers == 0 {
+        if self.responses == 0 {
             return;
         }
         // A window that ran out of budget lasts until the key is quiet, and counts as all the windows that it spans.
-        let covered = self.answers.div_ceil(WINDOW_MAX);
+        let covered = self.responses.div_ceil(WINDOW_MAX);
         self.windows.checks += covered;
-        if self.lost {
+        if self.is_out_of_budget {
             self.windows.unknown += covered;
             self.frontier.restart(State::Any);
         }
-        (self.answers, self.lost) = (0, false);
-        self.frontier.refill();
+        (self.responses, self.is_out_of_budget) = (0, false);
+        self.frontier.reset_budget();
     }
 
     fn describe(&self, operation: &Operation) -> String {
@@ -140,9 +144,9 @@ impl Search<'_> {
             self.pending.iter().take(NAMES_MAX).map(|pending| pending.operation.to_string()).collect();
         format!(
             "no order explains the response to {operation} on {}; concurrent: [{}]; the state was {:?}",
-            self.lane.name,
+            self.key_history.name,
             beside.join(", "),
-            self.frontier.example()
+            self.frontier.any_state()
         )
     }
 }

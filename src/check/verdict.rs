@@ -28,13 +28,14 @@ pub struct Verdict {
 /// Runs all checkers on one history. Time and memory per operation are bounded.
 pub fn check(history: &History) -> Verdict {
     let mut verdict = Verdict { operations: history.len() as u64, ..Verdict::default() };
-    witness::check_places(history, &mut verdict.witness);
-    for lane in by_key::lanes(history) {
+    witness::check_indexes(history, &mut verdict.witness);
+    for key_history in by_key::lanes(history) {
         verdict.keys += 1;
-        verdict.checks.ordered += u64::from(order::check(&lane, &mut verdict.order));
-        let growth = lane.growth();
-        verdict.checks.answers += witness::check(&lane, growth.as_ref(), &mut verdict.witness);
-        verdict.checks.windows += search::check(&lane, growth.as_ref(), &mut verdict.search);
+        verdict.checks.ordered += u64::from(order::check(&key_history, &mut verdict.order));
+        let possible_values = key_history.possible_values();
+        verdict.checks.answers +=
+            witness::check(&key_history, possible_values.as_ref(), &mut verdict.witness);
+        verdict.checks.windows += search::check(&key_history, possible_values.as_ref(), &mut verdict.search);
     }
     verdict
 }

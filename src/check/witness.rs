@@ -2,12 +2,12 @@
 //! in index order must reproduce the responses. The other checkers do not trust the indexes.
 
 use super::budget::Budget;
-use super::by_key::{Growth, Lane};
+use super::by_key::{KeyHistory, PossibleValues};
 use super::findings::{Findings, Kind};
-use super::frontier::{Frontier, Pending, Taken};
+use super::frontier::{Frontier, PendingOperation, ResponseCheck};
 use super::history::{Call, History, Operation, Outcome, Reply};
 use super::model::{State, Version};
-use super::real_time::Floor;
+use super::real_time::RealTimeFloor;
 
 /// The maximum number of indeterminate writes (those without a response) tracked per key. Each takes one bit of a mask, as does
 /// the operation being checked.
@@ -15,10 +15,10 @@ const UNKNOWN_MAX: u32 = 63;
 
 /// An operation invoked after another had returned must have a higher index; a read may have the same. No two writes share an
 /// index, and a key's version is the index of its last change.
-pub(super) fn check_places(history: &History, findings: &mut Findings) {
+pub(super) fn check_indexes(history: &History, findings: &mut Findings) {
     let operations = history.operations();
     let steps = operations.iter().filter_map(|done| Some((done.returned_ns()?, done.index()?))).collect();
-    let floor = Floor::new(steps);
+    let floor = RealTimeFloor::new(steps);
     let mut writes = Vec::new();
     for operation in operations {
         let Some(index) = operation.index() else { continue };
@@ -64,70 +64,75 @@ fn check_version(operation: &Operation, index: u64, findings: &mut Findings) {
 }
 
 /// Replays one key in log order. Counts the responses that have an index.
-pub(super) fn check(lane: &Lane<'_>, growth: Option<&Growth>, findings: &mut Findings) -> Budget {
+pub(super) fn check(
+    key_history: &KeyHistory<'_>,
+    possible_values: Option<&PossibleValues>,
+    findings: &mut Findings,
+) -> Budget {
     let mut placed: Vec<(u64, &Operation)> =
-        lane.operations.iter().filter_map(|done| Some((done.index()?, *done))).collect();
+        key_history.operations.iter().filter_map(|done| Some((done.index()?, *done))).collect();
     // A read at index n sees the write at n.
     placed.sort_by_key(|(index, operation)| (*index, !operation.is_write()));
     let checks = placed.len() as u64;
-    let mut replay = Replay::new(lane, growth);
+    let mut replay = Replay::new(key_history, possible_values);
     for (before, (index, operation)) in (0..).zip(placed) {
-        if !replay.answer(&placed_at(operation, index), index, findings) {
-            replay.unknown_answers += checks - before;
+        if !replay.check_response(&with_version_at(operation, index), index, findings) {
+            replay.unchecked_responses += checks - before;
             break;
         }
     }
-    Budget { checks, unknown: replay.unknown_answers }
+    Budget { checks, unknown: replay.unchecked_responses }
 }
 
 struct Replay<'a> {
-    lane: &'a Lane<'a>,
+    key_history: &'a KeyHistory<'a>,
     frontier: Frontier<'a>,
     /// Indeterminate writes not yet invoked, the earliest last.
-    to_come: Vec<Operation>,
+    not_yet_invoked: Vec<Operation>,
     /// Indeterminate writes that may have taken effect by now.
-    unknown: Vec<Pending>,
+    unknown: Vec<PendingOperation>,
     free: u64,
-    unknown_answers: u64,
+    unchecked_responses: u64,
 }
 
 impl<'a> Replay<'a> {
-    fn new(lane: &'a Lane<'a>, growth: Option<&'a Growth>) -> Self {
+    fn new(key_history: &'a KeyHistory<'a>, possible_values: Option<&'a PossibleValues>) -> Self {
         // A write whose response has no index counts as indeterminate.
         let unplaced = |operation: &Operation| {
             let may_be = !matches!(operation.outcome, Outcome::Refused { .. });
             (may_be && operation.is_write() && operation.index().is_none())
                 .then_some(Operation { outcome: Outcome::Unknown, ..*operation })
         };
-        let mut to_come: Vec<Operation> =
-            lane.operations.iter().filter_map(|write| unplaced(write)).collect();
-        to_come.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
-        let frontier = Frontier::new(State::NEW, growth);
+        let mut not_yet_invoked: Vec<Operation> =
+            key_history.operations.iter().filter_map(|write| unplaced(write)).collect();
+        not_yet_invoked.sort_by_key(|operation| std::cmp::Reverse(operation.invoked_ns));
+        let frontier = Frontier::new(State::NEW, possible_values);
         let free = u64::MAX >> (u64::BITS - UNKNOWN_MAX);
-        Self { lane, frontier, to_come, unknown: Vec::new(), free, unknown_answers: 0 }
+        Self { key_history, frontier, not_yet_invoked, unknown: Vec::new(), free, unchecked_responses: 0 }
     }
 
-    /// `false`: the rest of the key cannot be checked, see [`admit`](Self::admit).
-    fn answer(&mut self, operation: &Operation, index: u64, findings: &mut Findings) -> bool {
-        if !self.admit(operation.returned_ns().unwrap_or(u64::MAX)) {
+    /// `false`: the rest of the key cannot be checked, see [`track_invoked_writes`](Self::track_invoked_writes).
+    fn check_response(&mut self, operation: &Operation, index: u64, findings: &mut Findings) -> bool {
+        if !self.track_invoked_writes(operation.returned_ns().unwrap_or(u64::MAX)) {
             return false;
         }
-        self.frontier.refill();
-        let target = Pending { bit: 1 << UNKNOWN_MAX, operation: *operation };
-        match self.frontier.take(target, &self.unknown) {
-            Taken::Well => {
+        self.frontier.reset_budget();
+        let target = PendingOperation { bit: 1 << UNKNOWN_MAX, operation: *operation };
+        match self.frontier.check_response(target, &self.unknown) {
+            ResponseCheck::Explained => {
                 let bits = self.unknown.iter().fold(0, |bits, pending| bits | pending.bit);
-                let done = self.frontier.retire(bits);
+                let done = self.frontier.retire_applied(bits);
                 self.unknown.retain(|pending| pending.bit & done == 0);
                 self.free |= done;
             }
-            Taken::Impossible => {
-                let state = self.frontier.example().unwrap_or(State::Any);
-                findings.note(kind_of(state, operation), || self.describe(index, operation, state));
+            ResponseCheck::Impossible => {
+                let state = self.frontier.any_state().unwrap_or(State::Any);
+                findings
+                    .note(classify_violation(state, operation), || self.describe(index, operation, state));
                 self.resume_after(operation);
             }
-            Taken::OutOfBudget => {
-                self.unknown_answers += 1;
+            ResponseCheck::OutOfBudget => {
+                self.unchecked_responses += 1;
                 self.resume_after(operation);
             }
         }
@@ -135,14 +140,14 @@ impl<'a> Replay<'a> {
     }
 
     /// Adds the indeterminate writes invoked by `returned_ns`, which may have taken effect. `false`: too many to track.
-    fn admit(&mut self, returned_ns: u64) -> bool {
-        while let Some(next) = self.to_come.pop_if(|next| next.invoked_ns <= returned_ns) {
+    fn track_invoked_writes(&mut self, returned_ns: u64) -> bool {
+        while let Some(next) = self.not_yet_invoked.pop_if(|next| next.invoked_ns <= returned_ns) {
             let bit = self.free & self.free.wrapping_neg();
             if bit == 0 {
                 return false;
             }
             self.free &= !bit;
-            self.unknown.push(Pending { bit, operation: next });
+            self.unknown.push(PendingOperation { bit, operation: next });
         }
         true
     }
@@ -153,17 +158,17 @@ impl<'a> Replay<'a> {
     }
 
     fn describe(&self, index: u64, operation: &Operation, state: State) -> String {
-        let (name, reply) = (&self.lane.name, operation.reply());
-        let told = reply.map_or(String::new(), |reply| format!("{reply:?}"));
-        format!("{operation} at index {index} of {name} got {told}, but the state was {state:?}")
+        let (name, reply) = (&self.key_history.name, operation.reply());
+        let reported = reply.map_or(String::new(), |reply| format!("{reply:?}"));
+        format!("{operation} at index {index} of {name} got {reported}, but the state was {state:?}")
     }
 }
 
 /// The operation, with the version that it stored set to its log index.
-fn placed_at(operation: &Operation, index: u64) -> Operation {
+fn with_version_at(operation: &Operation, index: u64) -> Operation {
     match operation.outcome {
-        Outcome::Done { returned_ns, index: told, reply: Reply::Stored { .. } } => Operation {
-            outcome: Outcome::Done { returned_ns, index: told, reply: Reply::Stored { version: index } },
+        Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { .. } } => Operation {
+            outcome: Outcome::Done { returned_ns, index: reported, reply: Reply::Stored { version: index } },
             ..*operation
         },
         Outcome::Done { .. } | Outcome::Unknown | Outcome::Refused { .. } => *operation,
@@ -171,7 +176,7 @@ fn placed_at(operation: &Operation, index: u64) -> Operation {
 }
 
 /// Classifies a response that no order explains.
-fn kind_of(state: State, operation: &Operation) -> Kind {
+fn classify_violation(state: State, operation: &Operation) -> Kind {
     match (operation.call, operation.reply(), state) {
         (Call::Put(_) | Call::Append(_), _, _) => Kind::Reordered,
         (Call::Compare { .. } | Call::Delete, _, _) => Kind::Miscompared,

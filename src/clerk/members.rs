@@ -313,7 +313,7 @@ impl Clerk {
             let left = self.with_deadline(end.left());
             match left.admin_request_once(admin_request.clone()).await {
                 Ok(Some(error @ AdminError::UnderWay { .. })) => {
-                    *has_begun |= error.shows_step();
+                    *has_begun |= error.may_have_taken_effect();
                     if end.left() <= PAUSE {
                         // The last attempt may have had no time for a response.
                         return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error).into());
@@ -407,7 +407,7 @@ mod tests {
             ("a quorum to commit entry 7", false),
             ("a majority to answer", true),
         ] {
-            let has_begun = AdminError::UnderWay { waits_for: waits_for.into() }.shows_step();
+            let has_begun = AdminError::UnderWay { waits_for: waits_for.into() }.may_have_taken_effect();
             for refusal in [AdminError::NoMajority { heard: Vec::new() }, AdminError::Refused("no".into())] {
                 let said = MemberError::of(refusal, has_begun).to_string();
                 assert_eq!(said.contains("nothing was changed"), is_unchanged, "{said}");

@@ -192,7 +192,7 @@ async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
     for member in own.members.members.iter().filter(|member| member.id != node) {
         let (id, monitor, Some(address)) = (member.id, monitor.clone(), member.address.clone()) else {
             let wrong = own.wrong_addresses.iter().find(|wrong| wrong.node == member.id);
-            rows.extend(wrong.map(|wrong| (member.id, Row::not_at(wrong.clone()))));
+            rows.extend(wrong.map(|wrong| (member.id, Row::at_wrong_address(wrong.clone()))));
             continue;
         };
         others.spawn(async move {
@@ -200,7 +200,15 @@ async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
             match report.unwrap_or_else(|_| Err(format!("{address} does not respond"))) {
                 Ok(report) if report.status.id.0 != id => {
                     let fault = AddressFault::OtherNode(report.status.id.0);
-                    (id, Row::not_at(WrongAddress { node: id, address, is_advertised: false, fault }))
+                    (
+                        id,
+                        Row::at_wrong_address(WrongAddress {
+                            node: id,
+                            address,
+                            is_advertised: false,
+                            fault,
+                        }),
+                    )
                 }
                 Ok(report) => (id, Row::of(address.clone(), address, report)),
                 Err(why) => (id, Row::silent(address, why)),

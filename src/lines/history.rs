@@ -10,7 +10,7 @@ use std::io::BufRead;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, insert_bytes, next_line, text, text_or_base64};
+use super::{LineError, insert_bytes, next_line, strip_byte_order_mark, text_or_base64};
 use crate::check::{Call, Content, History, KeyId, Operation, Outcome, Reply};
 
 /// The maximum number of operations read from one file, at about 100 bytes of memory each.
@@ -20,23 +20,23 @@ const OPERATIONS_MAX: usize = 20_000_000;
 pub fn line(operation: &Operation, key: &[u8], value: Option<&[u8]>) -> String {
     let mut object = Map::new();
     object.insert("client".into(), operation.client.into());
-    object.insert("operation".into(), name(operation.call).into());
+    object.insert("operation".into(), call_name(operation.call).into());
     insert_bytes(&mut object, "key", key);
     match operation.call {
         Call::Put(_) | Call::Append(_) => insert_bytes(&mut object, "value", value.unwrap_or_default()),
         Call::Compare { version, .. } => {
-            drop(object.insert("value".into(), versioned(version, value.unwrap_or_default())));
+            drop(object.insert("value".into(), versioned_json(version, value.unwrap_or_default())));
         }
         Call::Delete | Call::Get => drop(object.insert("value".into(), Value::Null)),
     }
     object.insert("invoked_ns".into(), operation.invoked_ns.into());
     object.insert("returned_ns".into(), json!(operation.returned_ns()));
-    object.insert("result".into(), result(operation.outcome, value.unwrap_or_default()));
+    object.insert("result".into(), outcome_json(operation.outcome, value.unwrap_or_default()));
     object.insert("index".into(), json!(operation.index()));
     Value::from(object).to_string()
 }
 
-fn name(call: Call) -> &'static str {
+fn call_name(call: Call) -> &'static str {
     match call {
         Call::Put(_) => "put",
         Call::Append(_) => "append",
@@ -46,14 +46,14 @@ fn name(call: Call) -> &'static str {
     }
 }
 
-fn versioned(version: u64, value: &[u8]) -> Value {
+fn versioned_json(version: u64, value: &[u8]) -> Value {
     let mut object = Map::new();
     object.insert("version".into(), version.into());
     insert_bytes(&mut object, "value", value);
     object.into()
 }
 
-fn result(outcome: Outcome, value: &[u8]) -> Value {
+fn outcome_json(outcome: Outcome, value: &[u8]) -> Value {
     match outcome {
         Outcome::Unknown => Value::Null,
         Outcome::Refused { .. } => "refused".into(),
@@ -62,7 +62,7 @@ fn result(outcome: Outcome, value: &[u8]) -> Value {
             Reply::Mismatch { current } => json!({ "mismatch": current }),
             Reply::Deleted { existed } => json!({ "existed": existed }),
             Reply::Absent => json!({ "version": 0, "value": null }),
-            Reply::Found { version, .. } => versioned(version, value),
+            Reply::Found { version, .. } => versioned_json(version, value),
         },
     }
 }
@@ -91,21 +91,21 @@ pub fn read_parts(
     let (mut readers, mut over) = (BTreeMap::<u64, Reader>::new(), 0);
     let mut bytes = Vec::new();
     for line in 1.. {
-        let error = |what: String| LineError { line, what };
+        let error = |reason: String| LineError { line, reason };
         if !next_line(&mut input, &mut bytes).map_err(error)? {
             break;
         }
         if bytes.trim_ascii().is_empty() {
             continue;
         }
-        let raw: Raw =
-            serde_json::from_slice(text(line, &bytes)).map_err(|cause| error(wrong(&cause, &bytes)))?;
+        let raw: RawLine = serde_json::from_slice(strip_byte_order_mark(line, &bytes))
+            .map_err(|cause| error(describe_json_error(&cause, &bytes)))?;
         let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref()).map_err(error)?;
         let part = part(&key);
         if part < over {
             return Err(error(format!("belongs to part {part}, which is already closed")));
         }
-        readers.entry(part).or_default().take(line, &raw, &key).map_err(error)?;
+        readers.entry(part).or_default().add_line(line, &raw, &key).map_err(error)?;
         if readers.len() > open
             && let Some((first, reader)) = readers.pop_first()
         {
@@ -117,7 +117,7 @@ pub fn read_parts(
     Ok(())
 }
 
-fn wrong(cause: &serde_json::Error, bytes: &[u8]) -> String {
+fn describe_json_error(cause: &serde_json::Error, bytes: &[u8]) -> String {
     if cause.is_eof() && !bytes.ends_with(b"\n") {
         return "is cut off, as if its writer had stopped: remove it to check the other lines".into();
     }
@@ -127,7 +127,7 @@ fn wrong(cause: &serde_json::Error, bytes: &[u8]) -> String {
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct RawLine {
     client: u32,
     operation: String,
     key: Option<String>,
@@ -141,53 +141,53 @@ struct Raw {
 }
 
 /// How recent a get's result is: (log index, version, invocation time).
-type Age = (u64, u64, u64);
+type Recency = (u64, u64, u64);
 
 #[derive(Default)]
 struct Reader {
     history: History,
     /// For each key: the recency, position and value of its newest get.
-    newest: BTreeMap<KeyId, (Age, usize, Vec<u8>)>,
+    newest: BTreeMap<KeyId, (Recency, usize, Vec<u8>)>,
     /// Operations without an outcome so far, by client and invocation time.
     open: BTreeMap<(u32, u64), usize>,
 }
 
 impl Reader {
-    fn take(&mut self, line: usize, raw: &Raw, key: &[u8]) -> Result<(), String> {
+    fn add_line(&mut self, line: usize, raw: &RawLine, key: &[u8]) -> Result<(), String> {
         if self.history.len() >= OPERATIONS_MAX {
             return Err(format!("is beyond the {OPERATIONS_MAX} operations that can be checked at once"));
         }
         let number = u32::try_from(line).map_err(|_| "has too high a number".to_owned())?;
-        let (outcome, seen) = outcome(raw)?;
+        let (outcome, seen) = parse_outcome(raw)?;
         let operation = Operation {
             client: raw.client,
             number,
             key: self.history.key(key),
-            call: call(raw)?,
+            call: parse_call(raw)?,
             invoked_ns: raw.invoked_ns,
             outcome,
         };
-        fits(&operation)?;
-        let place = self.place(operation);
+        check_result_kind(&operation)?;
+        let position = self.record_operation(operation);
         if operation.call == Call::Get && operation.reply().is_some() {
-            self.note_newest(place, operation, seen);
+            self.note_newest(position, operation, seen);
         }
         Ok(())
     }
 
     /// Records the operation and returns its position, which is that of its invocation line if it had one.
-    fn place(&mut self, operation: Operation) -> usize {
+    fn record_operation(&mut self, operation: Operation) -> usize {
         let name = (operation.client, operation.invoked_ns);
-        let is_its_begin = |place: &usize| {
-            let begun = self.history.operations().get(*place);
+        let is_its_begin = |position: &usize| {
+            let begun = self.history.operations().get(*position);
             begun.is_some_and(|begun| (begun.key, begun.call) == (operation.key, operation.call))
         };
         let Some(begun) = self.open.get(&name).copied().filter(is_its_begin) else {
-            let place = self.history.push(operation);
+            let position = self.history.push(operation);
             if operation.outcome == Outcome::Unknown {
-                self.open.insert(name, place);
+                self.open.insert(name, position);
             }
-            return place;
+            return position;
         };
         if operation.outcome != Outcome::Unknown {
             self.open.remove(&name);
@@ -196,23 +196,23 @@ impl Reader {
         begun
     }
 
-    fn note_newest(&mut self, place: usize, operation: Operation, seen: Vec<u8>) {
+    fn note_newest(&mut self, position: usize, operation: Operation, seen: Vec<u8>) {
         let version = if let Some(Reply::Found { version, .. }) = operation.reply() { version } else { 0 };
         let age = (operation.index().unwrap_or(0), version, operation.invoked_ns);
         if self.newest.get(&operation.key).is_none_or(|(newest, _, _)| *newest <= age) {
-            self.newest.insert(operation.key, (age, place, seen));
+            self.newest.insert(operation.key, (age, position, seen));
         }
     }
 
     fn finish(mut self) -> History {
-        for (_, place, value) in self.newest.into_values() {
-            self.history.set_last(place, value);
+        for (_, position, value) in self.newest.into_values() {
+            self.history.set_last(position, value);
         }
         self.history
     }
 }
 
-fn call(raw: &Raw) -> Result<Call, String> {
+fn parse_call(raw: &RawLine) -> Result<Call, String> {
     let value = || {
         let text = raw.value.as_ref().and_then(Value::as_str);
         text_or_base64("value", text, raw.value_base64.as_deref()).map(|bytes| Content::of(&bytes))
@@ -244,11 +244,11 @@ fn version_of(object: &Map<String, Value>) -> Result<u64, String> {
 
 fn value_of(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let text = |name| object.get(name).and_then(Value::as_str);
-    text_or_base64("value", text("value"), text("value_base64"))
+    text_or_base64("value", strip_byte_order_mark("value"), strip_byte_order_mark("value_base64"))
 }
 
 /// The outcome, and the bytes that a get read.
-fn outcome(raw: &Raw) -> Result<(Outcome, Vec<u8>), String> {
+fn parse_outcome(raw: &RawLine) -> Result<(Outcome, Vec<u8>), String> {
     let (result, returned_ns) = match (&raw.result, raw.returned_ns) {
         (None, None) => return Ok((Outcome::Unknown, Vec::new())),
         (Some(result), Some(returned_ns)) if returned_ns >= raw.invoked_ns => (result, returned_ns),
@@ -261,11 +261,11 @@ fn outcome(raw: &Raw) -> Result<(Outcome, Vec<u8>), String> {
         return Ok((Outcome::Refused { returned_ns }, Vec::new()));
     }
     let object = result.as_object().ok_or_else(|| format!("`{result}` is not a result"))?;
-    let (reply, seen) = reply(&raw.operation, object)?;
+    let (reply, seen) = parse_reply(&raw.operation, object)?;
     Ok((Outcome::Done { returned_ns, index: raw.index.unwrap_or(0), reply }, seen))
 }
 
-fn reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>), String> {
+fn parse_reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>), String> {
     let nothing = |reply| Ok((reply, Vec::new()));
     if let Some(current) = object.get("mismatch").and_then(Value::as_u64) {
         return nothing(Reply::Mismatch { current });
@@ -285,7 +285,7 @@ fn reply(operation: &str, object: &Map<String, Value>) -> Result<(Reply, Vec<u8>
 }
 
 /// Checks that the result matches the kind of operation.
-fn fits(operation: &Operation) -> Result<(), String> {
+fn check_result_kind(operation: &Operation) -> Result<(), String> {
     let fits = match (operation.call, operation.reply()) {
         (_, None) => true,
         (Call::Put(_) | Call::Append(_) | Call::Compare { .. }, Some(Reply::Stored { .. })) => true,
@@ -294,7 +294,8 @@ fn fits(operation: &Operation) -> Result<(), String> {
         (Call::Get, Some(Reply::Absent | Reply::Found { .. })) => true,
         (_, Some(_)) => false,
     };
-    fits.then_some(()).ok_or_else(|| format!("has a result that does not fit a {}", name(operation.call)))
+    fits.then_some(())
+        .ok_or_else(|| format!("has a result that does not fit a {}", call_name(operation.call)))
 }
 
 #[cfg(test)]
@@ -369,7 +370,7 @@ mod tests {
         let text = [get(4, "ab"), get(9, "abc"), get(5, "ab")].join("\n");
         let history = read(text.as_bytes()).expect("a history");
         let last = history.last(KeyId(0)).expect("a last get");
-        assert_eq!((last.place, &last.value[..]), (1, b"abc".as_slice()));
+        assert_eq!((last.position, &last.value[..]), (1, b"abc".as_slice()));
     }
 
     #[test]

@@ -30,12 +30,12 @@ pub fn insert_bytes(object: &mut Map<String, Value>, name: &str, bytes: &[u8]) {
 #[derive(Debug)]
 pub struct LineError {
     line: usize,
-    what: String,
+    reason: String,
 }
 
 impl fmt::Display for LineError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}", self.line, self.what)
+        write!(f, "line {}: {}", self.line, self.reason)
     }
 }
 
@@ -51,7 +51,7 @@ fn next_line(input: &mut impl BufRead, bytes: &mut Vec<u8>) -> Result<bool, Stri
 }
 
 /// Strips the byte order mark that some editors put at the start of a file.
-fn text(line: usize, bytes: &[u8]) -> &[u8] {
+fn strip_byte_order_mark(line: usize, bytes: &[u8]) -> &[u8] {
     let marked = if line == 1 { bytes.strip_prefix("\u{feff}".as_bytes()) } else { None };
     marked.unwrap_or(bytes)
 }

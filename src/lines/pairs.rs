@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Map, Value, json};
 
-use super::{LineError, insert_bytes, next_line, text, text_or_base64};
+use super::{LineError, insert_bytes, next_line, strip_byte_order_mark, text_or_base64};
 
 /// The hint shown after a malformed line.
 const EXAMPLE: &str = r#"a line has one pair: {"key":"color","value":"green"}; for other files see --format, as in --format json"#;
@@ -54,7 +54,7 @@ pub struct Pair {
 /// Whether a file that starts with `head` is meant to be in this format: its first line has a key or a value, or is a trailer. A
 /// pair spread over several lines also counts, so that it is refused rather than imported as one pair per field.
 pub fn begins(head: &[u8]) -> bool {
-    let head = String::from_utf8_lossy(text(1, head));
+    let head = String::from_utf8_lossy(strip_byte_order_mark(1, head));
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
     let line = members.lines().next().unwrap_or_default();
     let Ok(object) = serde_json::from_str::<Map<String, Value>>(&format!("{{{line}")) else {
@@ -182,7 +182,7 @@ pub struct Pairs<R> {
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct RawLine {
     key: Option<String>,
     key_base64: Option<String>,
     value: Option<String>,
@@ -244,7 +244,7 @@ impl<R: BufRead> Pairs<R> {
     fn read(&mut self) -> Result<Option<Pair>, String> {
         while next_line(&mut self.input, &mut self.bytes).inspect_err(|_| self.line += 1)? {
             self.line += 1;
-            let text = text(self.line, &self.bytes);
+            let text = strip_byte_order_mark(self.line, &self.bytes);
             if text.trim_ascii().is_empty() {
                 continue;
             }
@@ -252,34 +252,34 @@ impl<R: BufRead> Pairs<R> {
                 return Err("is a backup: `raftmap export --from` converts it to JSON lines".into());
             }
             std::str::from_utf8(text).map_err(|_| "is not UTF-8: save the file with that encoding")?;
-            let raw: Raw = match serde_json::from_slice(text) {
+            let raw: RawLine = match serde_json::from_slice(text) {
                 Ok(raw) => raw,
                 Err(error) => {
                     let foreign = serde_json::from_slice::<Foreign>(text).ok();
                     let foreign =
                         foreign.filter(|foreign| foreign.flags.is_some() || foreign.mod_revision.is_some());
                     let (key, value) =
-                        self.foreign.pair(foreign.ok_or_else(|| malformed(&error))?, self.lossy)?;
-                    return Ok(Some(self.counted(key, value, None)));
+                        self.foreign.pair(foreign.ok_or_else(|| describe_json_error(&error))?, self.lossy)?;
+                    return Ok(Some(self.next_counted_pair(key, value, None)));
                 }
             };
-            if let Some(told) = raw.pairs {
+            if let Some(declared) = raw.pairs {
                 if raw.key.is_some() || raw.key_base64.is_some() {
                     return Err("has both a key and `pairs`: the count has a line of its own".into());
                 }
-                self.check_count(&told)?;
+                self.check_count(&declared)?;
                 self.index = self.index.max(raw.index.and_then(|index| index.as_u64()).unwrap_or(0));
                 continue;
             }
             let key = text_or_base64("key", raw.key.as_deref(), raw.key_base64.as_deref())?;
             let value = text_or_base64("value", raw.value.as_deref(), raw.value_base64.as_deref())?;
             let version = raw.version.and_then(|version| version.as_u64()).unwrap_or(0);
-            return Ok(Some(Pair { version, ..self.counted(key, value, raw.for_ms) }));
+            return Ok(Some(Pair { version, ..self.next_counted_pair(key, value, raw.for_ms) }));
         }
         Ok(None)
     }
 
-    fn counted(&mut self, key: Vec<u8>, value: Vec<u8>, for_ms: Option<NonZeroU64>) -> Pair {
+    fn next_counted_pair(&mut self, key: Vec<u8>, value: Vec<u8>, for_ms: Option<NonZeroU64>) -> Pair {
         (self.counted, self.whole) = (self.counted + 1, false);
         Pair {
             line: self.line,
@@ -290,13 +290,13 @@ impl<R: BufRead> Pairs<R> {
         }
     }
 
-    fn check_count(&mut self, told: &Value) -> Result<(), String> {
+    fn check_count(&mut self, declared: &Value) -> Result<(), String> {
         let counted = std::mem::take(&mut self.counted);
         // Spreadsheets and scripts write 3 as 3.0, or as a text.
-        let number = told.as_str().map_or_else(|| told.to_string(), str::to_owned);
+        let number = declared.as_str().map_or_else(|| declared.to_string(), str::to_owned);
         if !self.partial && number.strip_suffix(".0").unwrap_or(&number) != counted.to_string() {
             return Err(format!(
-                "the count in this line is {told} pairs, but {counted} precede it: the file was cut or edited, see --partial"
+                "the count in this line is {declared} pairs, but {counted} precede it: the file was cut or edited, see --partial"
             ));
         }
         self.whole = true;
@@ -305,17 +305,17 @@ impl<R: BufRead> Pairs<R> {
 }
 
 /// Omits serde's line number, because the caller reports the line.
-fn malformed(error: &serde_json::Error) -> String {
-    let words = error.to_string();
-    let what = words.split(" at line ").next().unwrap_or_default();
-    format!("{what} in column {}; {EXAMPLE}", error.column())
+fn describe_json_error(error: &serde_json::Error) -> String {
+    let message = error.to_string();
+    let reason = message.split(" at line ").next().unwrap_or_default();
+    format!("{reason} in column {}; {EXAMPLE}", error.column())
 }
 
 impl<R: BufRead> Iterator for Pairs<R> {
     type Item = Result<Pair, LineError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        let read = self.read().map_err(|what| LineError { line: self.line.max(1), what });
+        let read = self.read().map_err(|reason| LineError { line: self.line.max(1), reason });
         read.transpose()
     }
 }
@@ -374,7 +374,7 @@ mod tests {
     #[test]
     fn what_is_wrong_is_named_with_its_line() {
         let good = r#"{"key":"a","value":"x"}"#;
-        for (bad, words) in [
+        for (bad, message) in [
             ("[", "a line has one pair"),
             ("```", "a line has one pair"),
             (r#"{"key":"a","value":12}"#, "integer `12`"),
@@ -387,7 +387,7 @@ mod tests {
         ] {
             let text = format!("{good}\n\n{bad}\n");
             let error = Pairs::new(text.as_bytes()).find_map(Result::err).expect(bad).to_string();
-            assert!(error.starts_with("line 3: ") && error.contains(words), "{bad}: {error}");
+            assert!(error.starts_with("line 3: ") && error.contains(message), "{bad}: {error}");
         }
     }
 }

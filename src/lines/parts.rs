@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use serde::Deserialize;
 
-use super::{LineError, next_line, text, text_or_base64};
+use super::{LineError, next_line, strip_byte_order_mark, text_or_base64};
 
 /// The hint shown after a malformed line.
 const EXAMPLE: &str = r#"a line has one part: {"do":"put","key":"color","value":"green"} or {"when":"at","key":"color","version":7}"#;
@@ -64,7 +64,7 @@ pub struct Line {
 /// A line's JSON fields, before validation.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct RawLine {
     when: Option<String>,
     #[serde(rename = "do")]
     step: Option<String>,
@@ -80,7 +80,7 @@ struct Raw {
     all: bool,
 }
 
-impl Raw {
+impl RawLine {
     fn part(&self) -> Result<Part, String> {
         let value = || text_or_base64("value", self.value.as_deref(), self.value_base64.as_deref());
         let part = match (self.when.as_deref(), self.step.as_deref()) {
@@ -130,22 +130,22 @@ impl Raw {
 /// Reads a transaction, one condition or step per line. Empty lines are skipped.
 ///
 /// # Errors
-/// [`LineError`] names the first invalid line. There may be at most `most` parts, with [`BYTES_MAX`] bytes in total.
-pub fn read(mut input: impl BufRead, most: usize) -> Result<Vec<Line>, LineError> {
+/// [`LineError`] names the first invalid line. There may be at most `parts_max` parts, with [`BYTES_MAX`] bytes in total.
+pub fn read(mut input: impl BufRead, parts_max: usize) -> Result<Vec<Line>, LineError> {
     let (mut lines, mut bytes, mut number, mut length) = (Vec::new(), Vec::new(), 0, 0);
     loop {
         number += 1;
-        let wrong = |what| LineError { line: number, what };
+        let wrong = |reason| LineError { line: number, reason };
         if !next_line(&mut input, &mut bytes).map_err(wrong)? {
             return Ok(lines);
         }
-        let text = text(number, &bytes);
+        let text = strip_byte_order_mark(number, &bytes);
         if text.trim_ascii().is_empty() {
             continue;
         }
-        if lines.len() == most {
+        if lines.len() == parts_max {
             return Err(wrong(format!(
-                "is one too many: a transaction has {most} conditions and steps at most"
+                "is one too many: a transaction has {parts_max} conditions and steps at most"
             )));
         }
         let line = read_line(number, text).map_err(wrong)?;
@@ -161,10 +161,10 @@ pub fn read(mut input: impl BufRead, most: usize) -> Result<Vec<Line>, LineError
 
 fn read_line(line: usize, text: &[u8]) -> Result<Line, String> {
     let malformed = |error: serde_json::Error| {
-        let words = error.to_string();
-        format!("{}; {EXAMPLE}", words.split(" at line ").next().unwrap_or_default())
+        let message = error.to_string();
+        format!("{}; {EXAMPLE}", message.split(" at line ").next().unwrap_or_default())
     };
-    let raw: Raw = serde_json::from_slice(text).map_err(malformed)?;
+    let raw: RawLine = serde_json::from_slice(text).map_err(malformed)?;
     let key = if raw.all {
         Vec::new()
     } else {
@@ -204,11 +204,11 @@ mod tests {
 
     #[test]
     fn a_mistake_is_named_with_its_line() {
-        let check = |text: &str, words: &str| {
+        let check = |text: &str, message: &str| {
             let error =
                 read(format!("{{\"do\":\"delete\",\"key\":\"k\"}}\n\n{text}\n").as_bytes(), 2).unwrap_err();
             let said = error.to_string();
-            assert!(said.starts_with("line 3: ") && said.contains(words), "{text}: {said}");
+            assert!(said.starts_with("line 3: ") && said.contains(message), "{text}: {said}");
         };
         check("{", "EOF");
         check("{}", "has no `key`");

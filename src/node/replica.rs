@@ -87,7 +87,9 @@ use super::stop::{StopReason, chain};
 use super::tables::sizes::TableSizes;
 use crate::kv::{ReadSnapshotLimits, ReadSnapshots, StateMachine};
 use crate::raft::entry;
-use crate::raft::{Contradiction, Forgot, Raft, ReadError, Ready, Regression, RoleKind, SoftState};
+use crate::raft::{
+    Contradiction, Raft, ReadError, Ready, Regression, RoleKind, SoftState, StaleDirectoryReport,
+};
 use crate::wire::client::{Refusal, Response};
 use crate::wire::handshake::Note;
 
@@ -414,7 +416,7 @@ impl Replica {
             self.membership.fence(&why, host);
             return self.check_fault();
         }
-        if let Some(Forgot { by, loss }) = ready.forgot {
+        if let Some(StaleDirectoryReport { by, loss }) = ready.forgot {
             let why = format!("a stale copy, or has lost synced data: {loss}, as node {by} remembers");
             host.forgot(&why);
             return Err(StopReason::StaleDirectory(format!(
@@ -486,7 +488,7 @@ impl Replica {
         let indexes = entries.iter().map(|entry| entry::span(&entry.payload) as usize).sum();
         let is_small = (1..=SMALL_ENTRIES).contains(&indexes)
             && entries.iter().all(|entry| entry.payload.len() <= SMALL_BYTES);
-        is_small && (self.raft.may_fall_silent() || self.is_alone())
+        is_small && (self.raft.is_spare_follower() || self.is_alone())
     }
 
     fn on_link(&mut self, event: PeerEvent, host: &mut impl Host) {
@@ -509,7 +511,7 @@ impl Replica {
         durable.through.into_iter().for_each(|through| self.tables.durable(through));
         match durable.through {
             Some(through) => self.raft.on_durable(through),
-            None => self.raft.disk_answered(),
+            None => self.raft.on_sync_progress(),
         }
         self.raft.places(durable.places, durable.expects_spare);
         if let Some(segment) = durable.sealed {
@@ -538,7 +540,7 @@ impl Replica {
             }
             Err(Unreadable { error, .. }) => return self.fault = Some(StopReason::Storage(chain(&error))),
         }
-        self.raft.evicted_arrived();
+        self.raft.on_evicted_read();
         self.membership.compare_commit_marks(&self.raft, &mut self.evicted, host);
         self.evicted.new_read().into_iter().for_each(|read_job| host.start(Job::ReadEvicted(read_job)));
     }
@@ -548,7 +550,7 @@ impl Replica {
         if !is_held {
             self.raft.tick();
         }
-        if is_held || self.raft.waits_in_vain() {
+        if is_held || self.raft.is_commit_wait_futile() {
             self.waiting.fail_starting(&self.not_leader(), host);
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader(), host);
         }

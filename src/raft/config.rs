@@ -137,30 +137,30 @@ pub enum ConfigError {
 
 impl Config {
     /// The minimum election timeout: ticks for which a leader, a quorum or a disk may be unresponsive without consequence.
-    pub(super) fn patience(&self) -> u32 {
+    pub(super) fn election_timeout_min(&self) -> u32 {
         self.election_ticks.0
     }
 
     /// Ticks without contact after which a new incarnation may replace a member: 10 s by default.
-    pub(super) fn silence(&self) -> u64 {
+    pub(super) fn replacement_wait(&self) -> u64 {
         20 * u64::from(self.wait_unit_ticks)
     }
 
     /// Ticks for which all voters must have supported a version before the leader raises the cluster version automatically: a
     /// minute by default. Until then an upgrade can be rolled back.
-    pub(super) fn probation(&self) -> u64 {
-        6 * self.silence()
+    pub(super) fn upgrade_wait(&self) -> u64 {
+        6 * self.replacement_wait()
     }
 
     /// Ticks for which the startup check waits for the peers' greetings: 1 s by default.
-    pub(super) fn startup_check(&self) -> u64 {
+    pub(super) fn startup_check_timeout(&self) -> u64 {
         (2 * u64::from(self.election_ticks.1)).max(self.startup_wait_ticks.into())
     }
 
     /// Ticks without a leader after which the longest log seen in the startup check stops restricting votes. The node with that
     /// log may have started last, so this allows for its own startup check and two of its campaigns.
-    pub(super) fn longest_log_counts(&self) -> u64 {
-        self.startup_check() + 2 * u64::from(self.election_ticks.1)
+    pub(super) fn vote_restriction_timeout(&self) -> u64 {
+        self.startup_check_timeout() + 2 * u64::from(self.election_ticks.1)
     }
 
     /// Checks each limit, and the relations between them.

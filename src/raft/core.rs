@@ -28,11 +28,11 @@ const COMMITTED_BYTES_MAX: usize = 4 * 1024 * 1024;
 const COMMITTED_ENTRIES_MAX: usize = 256;
 /// A member waits for a sync, or for votes, this multiple of its slowest recent sync: one sync here, one at a voter, and one for
 /// the disks' other work.
-const SLOW_SYNCS: u64 = 3;
+const SLOWEST_SYNC_FACTOR: u64 = 3;
 /// Limit on adaptive timeouts, as a multiple of the minimum election timeout. A disk slower than this counts as stuck.
 const TIMEOUT_FACTOR_MAX: u64 = 8;
 /// Bytes per tick (6 MiB/s) that a disk must write to be fast enough for a leader.
-const WRITTEN_A_TICK: u64 = 64 * 1024;
+const WRITE_BYTES_PER_TICK_MIN: u64 = 64 * 1024;
 /// The largest single write of the write-ahead log.
 const WRITE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// A hard state's frame: a term and a vote.
@@ -54,7 +54,7 @@ pub(super) struct Core {
     /// Highest index that the host has reported as applied.
     pub(super) applied: Index,
     /// The tick since which the next committed entries, evicted from memory, are being read back from disk.
-    pub(super) awaits_older: Option<u64>,
+    pub(super) awaits_evicted: Option<u64>,
     /// The host takes no committed entries for now.
     pub(super) holds_committed: bool,
     /// The tick since which the host's disk keeps it from applying the entries that it has.
@@ -62,7 +62,7 @@ pub(super) struct Core {
     /// The host's state is damaged, and it applies nothing until a snapshot replaces that.
     pub(super) needs_snapshot: bool,
     /// The peers that have sent a hello since this process started; at most [`MEMBERS_MAX`].
-    pub(super) met: BTreeMap<NodeId, Acquaintance>,
+    pub(super) hellos: BTreeMap<NodeId, PeerHello>,
     /// If the cluster is as new as this process: the highest version that it and all the members that it has ever met support. No
     /// member was upgraded to that version, so none needs time to roll back. Otherwise version 1.
     pub(super) bootstrapped_with: Version,
@@ -78,7 +78,7 @@ pub(super) struct Core {
     /// The disk has no room for more entries.
     pub(super) no_space: bool,
     /// Frame bytes that may still be accepted, if the disk is nearly full.
-    places: Option<u64>,
+    preallocated_bytes: Option<u64>,
     /// The log's next file is ready, or is expected to find space.
     expects_spare: bool,
     pub(super) random: Random,
@@ -90,7 +90,7 @@ pub(super) struct Core {
 
 /// What is known of a peer from its hello.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Acquaintance {
+pub(super) struct PeerHello {
     /// The disk id in its latest hello.
     pub(super) disk: DiskId,
     /// The newest protocol version that it supports.
@@ -121,11 +121,11 @@ impl Core {
             committed: base.index,
             delivered: base.index,
             applied: base.index,
-            awaits_older: None,
+            awaits_evicted: None,
             holds_committed: false,
             blocked_since: None,
             needs_snapshot: false,
-            met: BTreeMap::new(),
+            hellos: BTreeMap::new(),
             bootstrapped_with,
             greetings: Greetings::default(),
             cluster_id: None,
@@ -133,7 +133,7 @@ impl Core {
             now: 0,
             dropped: 0,
             no_space: false,
-            places: None,
+            preallocated_bytes: None,
             expects_spare: false,
             random,
             last_read: ReadId(0),
@@ -179,12 +179,12 @@ impl Core {
     }
 
     /// Whether this node alone is a quorum.
-    pub(super) fn is_alone(&self) -> bool {
+    pub(super) fn is_quorum_alone(&self) -> bool {
         self.configuration().agrees(|incarnation| incarnation.id == self.config.id)
     }
 
     /// All other nodes in the newest configuration.
-    pub(super) fn others(&self) -> BTreeSet<NodeId> {
+    pub(super) fn other_members(&self) -> BTreeSet<NodeId> {
         self.configuration().named().map(|(id, _)| *id).filter(|id| *id != self.config.id).collect()
     }
 
@@ -198,29 +198,32 @@ impl Core {
     /// slow. The speed of the other disks is unknown, so each failed election doubles the timeout until a leader is heard.
     pub(super) fn new_timer(&mut self, leader: Option<NodeId>) -> Timer {
         let (min, max) = self.config.election_ticks;
-        let in_vain = if leader.is_some() { 0 } else { self.elections_in_vain() };
-        let doublings = in_vain.min(TIMEOUT_FACTOR_MAX.ilog2());
-        let patience = (self.patience() << doublings).min(self.patience_max());
-        let more = u32::try_from(patience).unwrap_or(u32::MAX).saturating_sub(min);
+        let failed_elections = if leader.is_some() { 0 } else { self.failed_elections() };
+        let doublings = failed_elections.min(TIMEOUT_FACTOR_MAX.ilog2());
+        let timeout = (self.sync_timeout() << doublings).min(self.sync_timeout_max());
+        let more = u32::try_from(timeout).unwrap_or(u32::MAX).saturating_sub(min);
         Timer::new(&mut self.random, (min.saturating_add(more), max.saturating_add(more)))
     }
 
     /// The number of terms between the last entry's term and ours. Their elections failed: a leader starts its term with an
     /// entry.
-    fn elections_in_vain(&self) -> u32 {
+    fn failed_elections(&self) -> u32 {
         let terms = self.term().0.saturating_sub(self.log.last().term.0);
         u32::try_from(terms).unwrap_or(u32::MAX).saturating_sub(1)
     }
 
     /// Ticks without a completed sync after which the disk counts as stuck: the minimum election timeout, or more if recent syncs
     /// were slow.
-    fn patience(&self) -> u64 {
-        let shortest = u64::from(self.config.patience());
-        self.disk.slowest().saturating_mul(SLOW_SYNCS).clamp(shortest, self.patience_max())
+    fn sync_timeout(&self) -> u64 {
+        let shortest = u64::from(self.config.election_timeout_min());
+        self.disk
+            .slowest_sync_ticks()
+            .saturating_mul(SLOWEST_SYNC_FACTOR)
+            .clamp(shortest, self.sync_timeout_max())
     }
 
-    fn patience_max(&self) -> u64 {
-        u64::from(self.config.patience()) * TIMEOUT_FACTOR_MAX
+    fn sync_timeout_max(&self) -> u64 {
+        u64::from(self.config.election_timeout_min()) * TIMEOUT_FACTOR_MAX
     }
 
     pub(super) fn next_read(&mut self) -> ReadId {
@@ -230,34 +233,37 @@ impl Core {
 
     /// Whether a sync has been pending for so long that another member should lead. Never true if this node alone is a quorum.
     pub(super) fn is_stuck(&self) -> bool {
-        let writing = self.disk.in_flight_bytes().min(WRITE_BYTES_MAX) / WRITTEN_A_TICK;
-        !self.is_alone() && self.disk.is_stuck(self.now, self.patience() + writing)
+        let writing = self.disk.in_flight_bytes().min(WRITE_BYTES_MAX) / WRITE_BYTES_PER_TICK_MIN;
+        !self.is_quorum_alone() && self.disk.is_stuck(self.now, self.sync_timeout() + writing)
     }
 
     /// Whether reading committed entries has taken so long that another member should lead. Never true if this node alone is a
     /// quorum.
-    pub(super) fn hangs_reading(&self) -> bool {
+    pub(super) fn is_stuck_reading(&self) -> bool {
         let hangs = self
-            .awaits_older
+            .awaits_evicted
             .iter()
             .chain(&self.blocked_since)
-            .any(|since| self.now - since > self.patience_max());
-        hangs && !self.is_alone()
+            .any(|since| self.now - since > self.sync_timeout_max());
+        hangs && !self.is_quorum_alone()
     }
 
     /// Whether another member should lead, because this node's disk hangs on writes or on reads of committed entries.
     pub(super) fn is_unfit_to_lead(&self) -> bool {
-        self.is_stuck() || self.hangs_reading()
+        self.is_stuck() || self.is_stuck_reading()
     }
 
     /// Whether the startup check is over, and this log is as up to date as any log seen in it.
-    pub(super) fn lacks_nothing(&self) -> bool {
+    pub(super) fn has_passed_startup_check(&self) -> bool {
         !self.is_in_startup_check() && self.supports(self.log.last())
     }
 
     /// A candidate must be able to make its vote durable, and a leader its log.
     pub(super) fn may_campaign(&self) -> bool {
-        self.lacks_nothing() && !self.is_unfit_to_lead() && self.has_vote() && self.term() < TERM_MAX
+        self.has_passed_startup_check()
+            && !self.is_unfit_to_lead()
+            && self.has_vote()
+            && self.term() < TERM_MAX
     }
 
     pub(super) fn is_voter(&self, id: NodeId) -> bool {
@@ -286,30 +292,34 @@ impl Core {
         !self.no_space && self.log_bound_reached().is_none()
     }
 
-    /// `places`: frame bytes for which the log has files ready, including the frames that are not durable yet.
-    pub(super) fn set_places(&mut self, places: Option<u64>, expects_spare: bool) {
+    /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet.
+    pub(super) fn set_preallocated_bytes(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
         self.expects_spare = expects_spare;
-        self.places = places.map(|places| {
-            let (entries, bytes) = self.disk.unwritten(&self.log);
-            places.saturating_sub(bytes).saturating_sub(entries.saturating_mul(frame_len(FRAME_ALIGN)))
+        self.preallocated_bytes = preallocated_bytes.map(|preallocated_bytes| {
+            let (entries, bytes) = self.disk.unwritten_entries_and_bytes(&self.log);
+            preallocated_bytes
+                .saturating_sub(bytes)
+                .saturating_sub(entries.saturating_mul(frame_len(FRAME_ALIGN)))
         });
     }
 
-    pub(super) fn has_place(&self, payload_len: usize) -> bool {
-        self.places.is_none_or(|places| places >= frame_len(payload_len as u64))
+    pub(super) fn has_disk_space_for(&self, payload_len: usize) -> bool {
+        self.preallocated_bytes
+            .is_none_or(|preallocated_bytes| preallocated_bytes >= frame_len(payload_len as u64))
     }
 
     /// Reserves disk space for an entry, if there is any: an entry that waited for space would block the votes queued after it.
     /// A single entry may wait for a file that is expected: if the file never comes, that entry shows the disk to be stuck.
-    pub(super) fn claim_place(&mut self, payload_len: usize) -> bool {
-        let Some(places) = &mut self.places else { return true };
-        let left = places.checked_sub(frame_len(payload_len as u64));
-        let takes = left.is_some() || self.expects_spare && self.disk.unwritten(&self.log).0 == 0;
+    pub(super) fn reserve_disk_space(&mut self, payload_len: usize) -> bool {
+        let Some(preallocated_bytes) = &mut self.preallocated_bytes else { return true };
+        let left = preallocated_bytes.checked_sub(frame_len(payload_len as u64));
+        let takes =
+            left.is_some() || self.expects_spare && self.disk.unwritten_entries_and_bytes(&self.log).0 == 0;
         if takes {
-            *places = left.unwrap_or(0);
+            *preallocated_bytes = left.unwrap_or(0);
         } else if self.disk.is_idle() {
             // Only the report of a sync tells of a file that has become ready.
-            self.disk.ask();
+            self.disk.force_batch();
         }
         takes
     }
@@ -317,7 +327,7 @@ impl Core {
     /// The payload bytes of a span that fits within the log's size limit and on the disk, and that every member accepts.
     pub(super) fn room_for_span(&self) -> u64 {
         let in_log = if self.log_bound_reached().is_some() { 0 } else { self.span_frame_max() };
-        let frame = in_log.min(self.places.unwrap_or(u64::MAX));
+        let frame = in_log.min(self.preallocated_bytes.unwrap_or(u64::MAX));
         frame.saturating_sub(frame_len(FRAME_ALIGN)).min(self.config.payload_max as u64)
     }
 
@@ -325,14 +335,15 @@ impl Core {
     /// earlier terms below it that cannot be compacted yet: nothing commits until the no-op does (thesis 3.6.2). A leader with a
     /// higher limit may have more such entries than fit here. `commit`: the leader's commit index, capped at what this log
     /// matches.
-    pub(super) fn takes(&mut self, entry: &Entry, commit: Index) -> bool {
+    pub(super) fn accepts_entry(&mut self, entry: &Entry, commit: Index) -> bool {
         // Configurations are always accepted: otherwise a member that the log is waiting for could never be replaced.
         if matches!(entry::kind(&entry.payload), Ok(Kind::NoOp | Kind::Configuration)) {
             return true;
         }
         let length = frame_len(entry.payload.len() as u64);
-        let has_place = self.places.is_some_and(|places| places >= length);
-        if !self.claim_place(entry.payload.len()) {
+        let has_place =
+            self.preallocated_bytes.is_some_and(|preallocated_bytes| preallocated_bytes >= length);
+        if !self.reserve_disk_space(entry.payload.len()) {
             sometimes!("an entry found no place on a disk that is nearly full");
             return false;
         }
@@ -350,10 +361,10 @@ impl Core {
     }
 
     /// Submits an empty batch to an idle disk, to check that it still responds.
-    pub(super) fn ask_disk(&mut self) {
+    pub(super) fn probe_disk(&mut self) {
         if self.disk.is_idle() {
             sometimes!("a leader asked its disk whether it answers");
-            self.disk.ask();
+            self.disk.force_batch();
         }
     }
 
@@ -382,7 +393,7 @@ impl Core {
     /// # Panics
     /// If `body` makes a claim about durable state.
     pub(super) fn send_now(&mut self, to: NodeId, term: Term, body: Body) {
-        assert!(!body.vouches_for_disk(), "3: {body:?} does not wait for its sync");
+        assert!(!body.claims_durability(), "3: {body:?} does not wait for its sync");
         self.ready.messages.push(Outbound { to, message: Message { term, body } });
     }
 
@@ -392,32 +403,40 @@ impl Core {
         self.disk.hold_back(Outbound { to, message });
     }
 
-    pub(super) fn met(&mut self, incarnation: Incarnation, max_protocol: Version, address: SocketAddr) {
+    pub(super) fn record_hello(
+        &mut self,
+        incarnation: Incarnation,
+        max_protocol: Version,
+        address: SocketAddr,
+    ) {
         self.bootstrapped_with = self.bootstrapped_with.min(max_protocol);
-        let before = self.met.get(&incarnation.id).filter(|before| before.max_protocol == max_protocol);
+        let before = self.hellos.get(&incarnation.id).filter(|before| before.max_protocol == max_protocol);
         let since = before.map_or(self.now, |before| before.since);
-        if self.met.len() < MEMBERS_MAX || self.met.contains_key(&incarnation.id) {
-            self.met.insert(
+        if self.hellos.len() < MEMBERS_MAX || self.hellos.contains_key(&incarnation.id) {
+            self.hellos.insert(
                 incarnation.id,
-                Acquaintance { disk: incarnation.disk, max_protocol, since, address, no_lead: false },
+                PeerHello { disk: incarnation.disk, max_protocol, since, address, no_lead: false },
             );
         }
     }
 
     pub(super) fn has_no_lead(&self, id: NodeId) -> bool {
-        self.met.get(&id).is_some_and(|met| met.no_lead)
+        self.hellos.get(&id).is_some_and(|hellos| hellos.no_lead)
     }
 
     /// Starts the log with the bootstrap entry, which every initial member writes locally.
-    pub(super) fn begin(&mut self, bootstrap: Entry, configuration: Configuration) {
+    pub(super) fn append_bootstrap(&mut self, bootstrap: Entry, configuration: Configuration) {
         let term = bootstrap.position.term;
         if self.term() < term {
             self.set_hard_state(term, None);
         }
         self.configurations.reset(Index(0), Arc::new(configuration));
         self.log.append(bootstrap);
-        self.bootstrapped_with =
-            self.met.values().map(|met| met.max_protocol).fold(self.config.max_protocol, Version::min);
+        self.bootstrapped_with = self
+            .hellos
+            .values()
+            .map(|hellos| hellos.max_protocol)
+            .fold(self.config.max_protocol, Version::min);
     }
 
     /// Appends an entry. A configuration takes effect as soon as it is appended, committed or not (thesis 4.1).
@@ -438,18 +457,18 @@ impl Core {
         self.log.truncate(last.index);
         self.configurations.truncate(last.index);
         self.disk.truncated(last);
-        self.unsay_above(last.index);
-        self.replaced_from(last.index.next());
+        self.withdraw_acks_above(last.index);
+        self.report_truncation_from(last.index.next());
     }
 
     /// Withdraws pending acknowledgements of entries above `last`: those entries were dropped before they were written.
-    fn unsay_above(&mut self, last: Index) {
-        if self.disk.unsay_above(last) {
+    fn withdraw_acks_above(&mut self, last: Index) {
+        if self.disk.withdraw_acks_above(last) {
             sometimes!("an acknowledgement was unsaid");
         }
     }
 
-    fn replaced_from(&mut self, index: Index) {
+    fn report_truncation_from(&mut self, index: Index) {
         let from = self.ready.truncated_from.map_or(index, |earlier| earlier.min(index));
         self.ready.truncated_from = Some(from);
     }
@@ -474,9 +493,9 @@ impl Core {
             sometimes!("a snapshot came to a log that goes on behind it");
         }
         if reset {
-            self.replaced_from(self.committed.next());
+            self.report_truncation_from(self.committed.next());
             self.log.reset(position);
-            self.unsay_above(position.index);
+            self.withdraw_acks_above(position.index);
             self.configurations.reset(position.index, configuration);
         } else {
             self.configurations.install(position.index, configuration);
@@ -484,12 +503,12 @@ impl Core {
         self.disk.mark(SnapshotMark { snapshot, reset });
         self.committed = self.committed.max(position.index);
         (self.delivered, self.applied) = (position.index, position.index);
-        self.awaits_older = None;
+        self.awaits_evicted = None;
         self.ready.restore = Some(snapshot);
     }
 
     /// Handles a local snapshot that is now durable under its final name.
-    pub(super) fn published(&mut self, snapshot: SnapshotId) {
+    pub(super) fn on_snapshot_published(&mut self, snapshot: SnapshotId) {
         let position = snapshot.position;
         if position.index <= self.log.snapshot() {
             return; // a newer one is in force, perhaps from the leader
@@ -502,13 +521,13 @@ impl Core {
     }
 
     /// Records a completed sync, whatever it made durable. Its duration is capped at the most that can affect the timeouts.
-    pub(super) fn disk_answered(&mut self) {
-        self.disk.answered(self.now, self.patience_max().div_ceil(SLOW_SYNCS));
+    pub(super) fn on_sync_progress(&mut self) {
+        self.disk.record_sync_duration(self.now, self.sync_timeout_max().div_ceil(SLOWEST_SYNC_FACTOR));
     }
 
     /// Batches up to `through` are durable.
-    pub(super) fn synced(&mut self, through: BatchNumber) {
-        self.disk_answered();
+    pub(super) fn on_synced(&mut self, through: BatchNumber) {
+        self.on_sync_progress();
         if let Some(snapshot) = self.disk.synced(through, &mut self.ready.messages) {
             self.log.compact(snapshot.position.index, snapshot.length);
             self.configurations.compact(snapshot.position.index);
@@ -517,7 +536,7 @@ impl Core {
 
     /// Whether there are committed entries to hand out that are not waiting to be read back from disk.
     pub(super) fn has_committed(&self) -> bool {
-        self.delivered < self.committed && self.awaits_older.is_none() && !self.holds_committed
+        self.delivered < self.committed && self.awaits_evicted.is_none() && !self.holds_committed
     }
 
     /// The next entries to apply.
@@ -530,7 +549,7 @@ impl Core {
         }
         let limits = Limits { count_max: COMMITTED_ENTRIES_MAX, bytes_max: COMMITTED_BYTES_MAX };
         let entries = self.log.read(self.delivered.next(), self.committed, limits, evicted)?;
-        self.awaits_older = entries.is_none().then_some(self.now);
+        self.awaits_evicted = entries.is_none().then_some(self.now);
         Ok(entries.unwrap_or_default())
     }
 
@@ -538,20 +557,20 @@ impl Core {
     pub(super) fn has_work(&self) -> bool {
         self.has_committed()
             || self.disk.has_batch(&self.log)
-            || self.disk.holds_back()
+            || self.disk.has_held_messages()
             || !self.ready.is_empty()
     }
 
     /// Panics if an invariant on term, log or commit index is broken (numbered as in the `raft` module's documentation). Checks
     /// only the ends of the log.
-    pub(super) fn check_ends(&self) {
+    pub(super) fn check_boundary_invariants(&self) {
         let last = self.log.last();
         assert!(last.term <= self.term(), "1: last entry {last} above term {}", self.term());
         assert!(self.committed <= last.index, "2: committed {} > last {last}", self.committed);
         assert!(self.delivered <= self.committed, "2: handed out {} > {}", self.delivered, self.committed);
         assert!(self.applied <= self.delivered, "2: applied {} > {}", self.applied, self.delivered);
         assert!(self.log.snapshot() <= self.committed, "2: snapshot {} uncommitted", self.log.snapshot());
-        self.log.check_ends();
+        self.log.check_boundary_invariants();
         self.disk.check_invariants(&self.log, self.term());
         let is_silent = self.hard_state.vote.is_none() && last == Position::ZERO;
         assert!(self.has_begun() || is_silent, "13: {:?}, and the log ends at {last}", self.hard_state);
@@ -564,9 +583,9 @@ impl Core {
         }
     }
 
-    /// As [`Self::check_ends`], for the whole log.
+    /// As [`Self::check_boundary_invariants`], for the whole log.
     pub(super) fn check_invariants(&self) {
-        self.check_ends();
+        self.check_boundary_invariants();
         self.log.check_invariants();
         self.configurations.check_invariants(self.log.last().index);
     }

@@ -8,8 +8,8 @@ use super::log::Log;
 use super::message::{AppendOutcome, Body, Outbound};
 use super::ready::BatchNumber;
 
-/// Each completed sync reduces [`Disk::slowest`] by one part in this many.
-const FORGET: u64 = 16;
+/// Each completed sync reduces [`Disk::slowest_sync_ticks`] by one part in this many.
+const SLOWEST_DECAY_DIVISOR: u64 = 16;
 /// Limit on messages waiting for a sync. They would otherwise pile up while the disk hangs and heartbeats are still answered.
 /// Dropping the excess is safe: the network could have lost them too.
 const HELD_BACK_MAX: usize = 4096;
@@ -19,7 +19,7 @@ pub(super) struct Disk {
     /// Term or vote changed since the last batch.
     hard_state_changed: bool,
     /// Submit the next batch even if it is empty, to check that the disk still responds.
-    asked: bool,
+    is_batch_forced: bool,
     /// The lowest truncation point since the last batch, if it is below what earlier batches contain.
     truncate: Option<Position>,
     /// The snapshot that the next batch marks.
@@ -36,7 +36,7 @@ pub(super) struct Disk {
     held_back: Vec<Outbound>,
     last_number: BatchNumber,
     /// The tick of the last completed sync.
-    answered: u64,
+    last_sync_tick: u64,
     /// Ticks that the slowest recent sync took. Decays with each completed sync.
     slowest: u64,
     /// Entries of the current log are durable up to this index.
@@ -64,7 +64,7 @@ impl Disk {
     pub(super) fn new(term: Term, snapshot: Index, last: Index) -> Self {
         Self {
             hard_state_changed: false,
-            asked: false,
+            is_batch_forced: false,
             truncate: None,
             mark: None,
             submitted: last,
@@ -73,7 +73,7 @@ impl Disk {
             in_flight_bytes: 0,
             held_back: Vec::new(),
             last_number: BatchNumber(0),
-            answered: 0,
+            last_sync_tick: 0,
             slowest: 0,
             durable: last,
             durable_term: term,
@@ -100,7 +100,7 @@ impl Disk {
 
     /// The number and payload bytes of the entries that still need disk space. Truncated entries of submitted batches count,
     /// because they are written all the same.
-    pub(super) fn unwritten(&self, log: &Log) -> (u64, u64) {
+    pub(super) fn unwritten_entries_and_bytes(&self, log: &Log) -> (u64, u64) {
         let last = log.last().index;
         let in_flight: u64 = self.in_flight.iter().map(|batch| batch.entries).sum();
         let bytes = self.in_flight_bytes + log.payload_bytes(self.submitted.next(), last);
@@ -115,22 +115,22 @@ impl Disk {
     /// Whether a batch is pending and no sync has completed for more than `ticks`. A disk with a backlog is busy, not stuck:
     /// another leader's disk would have the same backlog.
     pub(super) fn is_stuck(&self, now: u64, ticks: u64) -> bool {
-        self.silence(now) > ticks
+        self.ticks_without_sync(now) > ticks
     }
 
     /// Ticks for which a batch has been pending without any sync completing.
-    fn silence(&self, now: u64) -> u64 {
-        self.in_flight.front().map_or(0, |batch| now.saturating_sub(batch.since.max(self.answered)))
+    fn ticks_without_sync(&self, now: u64) -> u64 {
+        self.in_flight.front().map_or(0, |batch| now.saturating_sub(batch.since.max(self.last_sync_tick)))
     }
 
     /// Records a completed sync, whatever it made durable. Its duration is capped at `most` ticks.
-    pub(super) fn answered(&mut self, now: u64, most: u64) {
-        let remembered = self.slowest - self.slowest.div_ceil(FORGET);
-        self.slowest = self.silence(now).min(most).max(remembered);
-        self.answered = now;
+    pub(super) fn record_sync_duration(&mut self, now: u64, most: u64) {
+        let remembered = self.slowest - self.slowest.div_ceil(SLOWEST_DECAY_DIVISOR);
+        self.slowest = self.ticks_without_sync(now).min(most).max(remembered);
+        self.last_sync_tick = now;
     }
 
-    pub(super) fn slowest(&self) -> u64 {
+    pub(super) fn slowest_sync_ticks(&self) -> u64 {
         self.slowest
     }
 
@@ -144,8 +144,8 @@ impl Disk {
     }
 
     /// Forces a batch, even an empty one.
-    pub(super) fn ask(&mut self) {
-        self.asked = true;
+    pub(super) fn force_batch(&mut self) {
+        self.is_batch_forced = true;
     }
 
     /// The log now ends at `last`.
@@ -154,11 +154,11 @@ impl Disk {
             self.truncate = Some(last);
             self.submitted = last.index;
         }
-        self.clip(last.index);
+        self.clip_in_flight(last.index);
     }
 
     /// Keeps in-flight batches from counting as durable above `last`: other entries may replace those indexes.
-    fn clip(&mut self, last: Index) {
+    fn clip_in_flight(&mut self, last: Index) {
         self.durable = self.durable.min(last);
         for batch in &mut self.in_flight {
             batch.through = batch.through.min(last);
@@ -173,7 +173,7 @@ impl Disk {
         }
         self.marked = index;
         if mark.reset {
-            self.clip(Index(0));
+            self.clip_in_flight(Index(0));
             self.truncate = None;
             self.submitted = index;
         }
@@ -185,7 +185,7 @@ impl Disk {
 
     pub(super) fn has_batch(&self, log: &Log) -> bool {
         self.hard_state_changed
-            || self.asked
+            || self.is_batch_forced
             || self.truncate.is_some()
             || self.mark.is_some()
             || self.submitted < log.last().index
@@ -201,7 +201,7 @@ impl Disk {
         if !self.has_batch(log) {
             return None;
         }
-        self.asked = false;
+        self.is_batch_forced = false;
         let hard_state = std::mem::take(&mut self.hard_state_changed).then_some(hard_state);
         let entries = log.on_heap_from(self.submitted.next());
         let batch = Batch { hard_state, truncate: self.truncate.take(), entries, snapshot: self.mark.take() };
@@ -222,7 +222,7 @@ impl Disk {
     }
 
     /// Drops held acknowledgements of entries above `last`, which were truncated before being written. Returns whether any were.
-    pub(super) fn unsay_above(&mut self, last: Index) -> bool {
+    pub(super) fn withdraw_acks_above(&mut self, last: Index) -> bool {
         let before = self.held_back.len();
         self.held_back.retain(|outbound| match outbound.message.body {
             Body::AppendReply(AppendOutcome::Accepted { matched, .. }) => matched <= last,
@@ -242,13 +242,13 @@ impl Disk {
         self.held_back.len() < before
     }
 
-    /// Whether messages were held back since the last [`Self::release`].
-    pub(super) fn holds_back(&self) -> bool {
+    /// Whether messages were held back since the last [`Self::release_held_messages`].
+    pub(super) fn has_held_messages(&self) -> bool {
         !self.held_back.is_empty()
     }
 
     /// Call after [`Self::take_batch`]. Held messages are sent once the newest batch is durable, or now if none is in flight.
-    pub(super) fn release(&mut self, leaving: &mut Vec<Outbound>) {
+    pub(super) fn release_held_messages(&mut self, leaving: &mut Vec<Outbound>) {
         self.held_back.truncate(HELD_BACK_MAX.saturating_sub(self.waiting_messages()));
         let then = self.in_flight.back_mut().map_or(leaving, |batch| &mut batch.then);
         then.append(&mut self.held_back);

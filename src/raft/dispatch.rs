@@ -12,10 +12,10 @@ use super::{Next, Raft, Role};
 impl Raft {
     /// Whether this node adopts the higher term of a message. It does not for a pre-vote, whose term may never start, nor for a
     /// vote request while it hears a leader or is the leader (thesis 4.2.3).
-    pub(super) fn adopts(&self, term: Term, body: &Body) -> bool {
+    pub(super) fn should_adopt_term(&self, term: Term, body: &Body) -> bool {
         match body {
             Body::PreVote { .. } | Body::PreVoteReply { granted: true } => false,
-            Body::Vote { transfer, .. } => *transfer || !self.hears_leader(),
+            Body::Vote { transfer, .. } => *transfer || !self.has_recent_leader(),
             Body::PreVoteReply { granted: false }
             | Body::VoteReply { .. }
             | Body::Append(_)
@@ -28,16 +28,16 @@ impl Raft {
         }
     }
 
-    fn hears_leader(&self) -> bool {
+    fn has_recent_leader(&self) -> bool {
         match &self.role {
-            Role::Follower(follower) => follower.hears_leader(&self.core),
+            Role::Follower(follower) => follower.has_recent_leader(&self.core),
             Role::PreCandidate(_) | Role::Candidate(_) => false,
             Role::Leader(_) => true, // a leader steps down when it loses its quorum
         }
     }
 
     /// Responds to a message of an old term with our term, so that a deposed leader steps down and a lagging member catches up.
-    pub(super) fn answer_the_past(&mut self, from: NodeId, body: &Body) {
+    pub(super) fn respond_to_stale_term(&mut self, from: NodeId, body: &Body) {
         let core = &mut self.core;
         match body {
             Body::PreVote { .. } => core.send(from, Body::PreVoteReply { granted: false }),
@@ -66,7 +66,7 @@ impl Raft {
 
 /// Routing by role. These messages are of our term, or about votes in a term that we did not adopt.
 impl Raft {
-    pub(super) fn hear(&mut self, incarnation: Incarnation, term: Term, body: Body) -> Next {
+    pub(super) fn dispatch_to_role(&mut self, incarnation: Incarnation, term: Term, body: Body) -> Next {
         let from = incarnation.id;
         match body {
             Body::PreVote { last } => self.on_pre_vote(from, term, last),
@@ -77,26 +77,26 @@ impl Raft {
                     if granted {
                         self.core.greetings.others.voted(incarnation, term);
                     }
-                    campaign.on_answer(&self.core, from, granted, Next::Lead)
+                    campaign.on_vote_response(&self.core, from, granted, Next::Lead)
                 }
                 Role::Follower(_) | Role::PreCandidate(_) | Role::Leader(_) => Next::Stay,
             },
             Body::Append(append) => {
-                if let Some((follower, core)) = self.heard_leader(from) {
+                if let Some((follower, core)) = self.follow_leader(from) {
                     follower.on_append(core, from, append);
                 }
                 Next::Stay
             }
             Body::Heartbeat { commit, round } => {
-                if let Some((follower, core)) = self.heard_leader(from) {
+                if let Some((follower, core)) = self.follow_leader(from) {
                     core.remember_leader(incarnation, commit);
                     follower.on_heartbeat(core, from, commit, round);
                 }
                 Next::Stay
             }
             Body::InstallSnapshot { snapshot, configuration } => {
-                if let Some((follower, core)) = self.heard_leader(from) {
-                    follower.on_install(core, from, snapshot, configuration);
+                if let Some((follower, core)) = self.follow_leader(from) {
+                    follower.on_install_snapshot(core, from, snapshot, configuration);
                 }
                 Next::Stay
             }
@@ -112,7 +112,7 @@ impl Raft {
 
     /// Follows `from`, the leader of our term. `None` if this node follows another leader or leads, which Election Safety rules
     /// out.
-    fn heard_leader(&mut self, from: NodeId) -> Option<(&mut Follower, &mut Core)> {
+    fn follow_leader(&mut self, from: NodeId) -> Option<(&mut Follower, &mut Core)> {
         if matches!(self.role, Role::PreCandidate(_) | Role::Candidate(_)) {
             sometimes!("a candidate found that another leads");
             self.become_next(Next::Follow { term: self.core.term(), leader: Some(from) });
@@ -138,7 +138,7 @@ impl Raft {
 
     fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) -> Next {
         // A node with a stuck disk could not grant the real vote either.
-        let willing = !self.hears_leader() && !self.core.is_stuck();
+        let willing = !self.has_recent_leader() && !self.core.is_stuck();
         if !willing {
             sometimes!("a pre-vote was refused near a leader or by a stuck disk");
         }
@@ -155,7 +155,7 @@ impl Raft {
     fn on_pre_vote_reply(&mut self, from: NodeId, term: Term, granted: bool) -> Next {
         match &mut self.role {
             Role::PreCandidate(campaign) if !granted || term == self.core.term().next() => {
-                campaign.on_answer(&self.core, from, granted, Next::Campaign)
+                campaign.on_vote_response(&self.core, from, granted, Next::Campaign)
             }
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => Next::Stay,
         }
@@ -169,14 +169,14 @@ impl Raft {
             Some(_) => self.core.has_our_vote(from),
             None => self.leader().is_none(),
         };
-        let granted = free && self.core.knows_its_vote() && self.is_up_to_date(last);
+        let granted = free && self.core.is_vote_known() && self.is_up_to_date(last);
         if free && !granted {
             sometimes!("a vote was refused for an older log");
         }
         if granted {
             self.core.set_hard_state(term, Some(from.id));
             self.core.voted_for = Some(from);
-            self.wait_for_the_elected();
+            self.restart_timer_after_vote();
         }
         let from = from.id;
         self.core.send_after_sync(from, Body::VoteReply { granted });
@@ -184,7 +184,7 @@ impl Raft {
     }
 
     /// After granting its vote, a member waits a full election timeout for the winner.
-    fn wait_for_the_elected(&mut self) {
+    fn restart_timer_after_vote(&mut self) {
         match &mut self.role {
             Role::Follower(follower) => follower.restart_timer(&mut self.core),
             Role::PreCandidate(_) | Role::Candidate(_) | Role::Leader(_) => {

@@ -11,7 +11,7 @@ use super::membership::configuration::ConfigurationError;
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Only the leader accepts proposals.
-    #[error("not the leader: {}", or_unknown(*leader))]
+    #[error("not the leader: {}", describe_leader(*leader))]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -47,7 +47,7 @@ pub enum ProposeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
     /// Only the leader changes the membership.
-    #[error("not the leader: {}", or_unknown(*leader))]
+    #[error("not the leader: {}", describe_leader(*leader))]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -75,7 +75,7 @@ pub enum ChangeError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReadIndexError {
     /// Only a leader knows the commit index.
-    #[error("not the leader: {}", or_unknown(*leader))]
+    #[error("not the leader: {}", describe_leader(*leader))]
     NotLeader {
         /// The leader, as far as this node knows.
         leader: Option<NodeId>,
@@ -91,7 +91,7 @@ pub enum ReadIndexError {
     },
 }
 
-fn or_unknown(leader: Option<NodeId>) -> String {
+fn describe_leader(leader: Option<NodeId>) -> String {
     leader.map_or_else(|| "the leader is unknown".into(), |leader| format!("node {leader} is"))
 }
 

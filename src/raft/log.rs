@@ -173,7 +173,7 @@ impl Log {
     }
 
     /// The last index whose term is not above `term`.
-    pub(super) fn last_not_above(&self, term: Term) -> Index {
+    pub(super) fn last_index_up_to_term(&self, term: Term) -> Index {
         let count = self.metas.partition_point(|meta| meta.term <= term);
         Index(self.base.index.0 + count as u64)
     }
@@ -217,17 +217,17 @@ impl Log {
         }
         self.snapshot = self.snapshot.max(snapshot);
         self.trailing_max = length;
-        self.let_go();
+        self.release_trailing();
     }
 
     /// Sets the first index that some follower still needs; `None` if no follower lags.
-    pub(super) fn await_from(&mut self, awaited: Option<Index>) {
+    pub(super) fn retain_from(&mut self, awaited: Option<Index>) {
         self.awaited = awaited;
-        self.let_go();
+        self.release_trailing();
     }
 
     /// Records that one more follower needs the entries from `from` on.
-    pub(super) fn await_also(&mut self, from: Index) {
+    pub(super) fn retain_also_from(&mut self, from: Index) {
         self.awaited = Some(self.awaited.map_or(from, |awaited| awaited.min(from)));
     }
 
@@ -245,7 +245,7 @@ impl Log {
             && self.trailing <= self.trailing_max.max(self.trailing_max_floor)
     }
 
-    fn let_go(&mut self) {
+    fn release_trailing(&mut self) {
         self.drop_unawaited();
         self.shrink_tail();
     }
@@ -298,7 +298,7 @@ impl Log {
     fn shrink_tail(&mut self) {
         while self.tail_bytes > self.tail_bytes_max {
             let Some(first) = self.tail.front() else { return };
-            if !self.may_leave_heap(first.position.index) {
+            if !self.may_evict(first.position.index) {
                 return;
             }
             self.tail_bytes -= first.payload.len();
@@ -307,7 +307,7 @@ impl Log {
         }
     }
 
-    fn may_leave_heap(&self, index: Index) -> bool {
+    fn may_evict(&self, index: Index) -> bool {
         index <= self.sealed || (index <= self.snapshot && !self.is_awaited(index))
     }
 
@@ -363,7 +363,7 @@ impl Log {
     }
 
     /// Panics if the ends of the log are inconsistent. Takes constant time.
-    pub(super) fn check_ends(&self) {
+    pub(super) fn check_boundary_invariants(&self) {
         let last = self.last();
         assert!(self.base.index <= self.snapshot && self.snapshot <= last.index, "{self:?}");
         assert!(self.sealed <= last.index.max(self.snapshot), "sealed {} beyond the end", self.sealed);
@@ -379,13 +379,13 @@ impl Log {
         assert!(newest.is_none_or(|newest| newest == last), "{newest:?} is the newest, and the end {last}");
         let before = self.term_at(last.index.prev());
         assert!(before.is_none_or(|before| before <= last.term), "{last} after an entry of term {before:?}");
-        let may_go = first.is_some_and(|first| self.may_leave_heap(first.index));
+        let may_go = first.is_some_and(|first| self.may_evict(first.index));
         assert!(self.tail_bytes <= self.tail_bytes_max || !may_go, "the tail is over its bound");
     }
 
     /// Panics when the counters have drifted from what they count.
     pub(super) fn check_invariants(&self) {
-        self.check_ends();
+        self.check_boundary_invariants();
         let live = self.metas.iter().skip((self.snapshot.0 - self.base.index.0) as usize);
         assert_eq!(self.bytes, live.map(meta_frame_len).sum::<u64>(), "bytes of live entries");
         let trailing = self.metas.iter().take((self.snapshot.0 - self.base.index.0) as usize);

@@ -103,7 +103,7 @@ pub struct Append {
 
 impl Body {
     /// Whether the message claims that a vote or entries are durable at the sender.
-    pub(super) fn vouches_for_disk(&self) -> bool {
+    pub(super) fn claims_durability(&self) -> bool {
         match self {
             Self::Vote { .. }
             | Self::VoteReply { granted: true }

@@ -59,7 +59,9 @@ pub use self::membership::configuration::Incarnation;
 pub use self::membership::version::Version;
 pub use self::message::{Append, AppendOutcome, Body, Message, Outbound};
 pub use self::queries::Lookup;
-pub use self::ready::{BatchNumber, Contradiction, Forgot, ReadId, Ready, Regression, RoleKind, SoftState};
+pub use self::ready::{
+    BatchNumber, Contradiction, ReadId, Ready, Regression, RoleKind, SoftState, StaleDirectoryReport,
+};
 pub use self::role::tolerance::{Tolerance, VoterCheck};
 pub use self::startup_check::greeting::Greeting;
 pub use self::startup_check::remembered::{Known, Loss, Start};
@@ -77,7 +79,7 @@ use self::timer::Timer;
 /// Access to entries evicted from the heap. Another thread reads them back, so the core never blocks.
 pub trait EvictedEntries {
     /// Reads entries from `from` on: at least one, none after `through`, and a second one only within `bytes_max` payload bytes.
-    /// Their checksums are verified. `None` while they are being read: retry after [`Raft::evicted_arrived`].
+    /// Their checksums are verified. `None` while they are being read: retry after [`Raft::on_evicted_read`].
     ///
     /// # Errors
     /// [`ReadError`] if the entry at `from` cannot be read. An empty result must never be returned instead.
@@ -95,9 +97,9 @@ pub struct Raft {
     core: Core,
     role: Role,
     /// The soft state last reported to the host.
-    told: SoftState,
+    reported_soft_state: SoftState,
     /// The configuration last reported to the host.
-    told_configuration: Arc<Configuration>,
+    reported_configuration: Arc<Configuration>,
 }
 
 /// The current role, with the state that is dropped when the role ends.
@@ -138,11 +140,11 @@ impl Raft {
         restored.validate(config.id)?;
         let mut core = Core::new(config, restored);
         core.begin_startup_check();
-        let timer = if core.is_alone() { Timer::at_once() } else { core.new_timer(None) };
+        let timer = if core.is_quorum_alone() { Timer::at_once() } else { core.new_timer(None) };
         let follower = Follower::new(&core, None, timer);
-        let told = SoftState { term: core.term(), leader: None, role: RoleKind::Follower };
-        let told_configuration = core.configurations.newest().1.clone();
-        Ok(Self { core, role: Role::Follower(follower), told, told_configuration })
+        let reported_soft_state = SoftState { term: core.term(), leader: None, role: RoleKind::Follower };
+        let reported_configuration = core.configurations.newest().1.clone();
+        Ok(Self { core, role: Role::Follower(follower), reported_soft_state, reported_configuration })
     }
 
     /// Writes the bootstrap entry to this node's empty log, making it an initial member with the others in `bootstrap`.
@@ -155,7 +157,7 @@ impl Raft {
     pub fn bootstrap(&mut self, bootstrap: &Bootstrap) -> Result<(), BootstrapError> {
         assert!(!self.core.has_begun(), "a log is bootstrapped only once");
         let (entry, leader) = (bootstrap.entry()?, self.leader());
-        self.core.begin(entry, Configuration::first(&bootstrap.voters));
+        self.core.append_bootstrap(entry, Configuration::first(&bootstrap.voters));
         self.become_next(Next::Follow { term: self.core.term(), leader });
         Ok(())
     }
@@ -166,7 +168,7 @@ impl Raft {
     }
 
     /// Lets a sole member raise the cluster version up to `version` at once, because no way back to an older release is kept.
-    pub fn skip_probation(&mut self, version: Version) {
+    pub fn skip_upgrade_wait(&mut self, version: Version) {
         let core = &mut self.core;
         if core.configuration().named().count() == 1 {
             core.bootstrapped_with = core.bootstrapped_with.max(version.min(core.config.max_protocol));
@@ -194,15 +196,15 @@ impl Raft {
             Role::Leader(leader) => leader.tick(core),
         };
         self.become_next(next);
-        self.tend_greetings();
+        self.tick_startup_check();
     }
 
     /// Ticks until the next tick that has an effect, at least 1. The host may sleep until then and deliver the ticks together.
-    pub fn acts_in(&self) -> u32 {
+    pub fn ticks_until_due(&self) -> u32 {
         let ticks = match &self.role {
-            Role::Follower(follower) => follower.acts_in(),
+            Role::Follower(follower) => follower.ticks_until_due(),
             Role::PreCandidate(_) | Role::Candidate(_) => 1,
-            Role::Leader(leader) => leader.acts_in(&self.core),
+            Role::Leader(leader) => leader.ticks_until_due(&self.core),
         };
         ticks.max(1)
     }
@@ -210,7 +212,7 @@ impl Raft {
     /// Handles `message` from `from`, whose identity the host has authenticated. Invalid messages are dropped and counted in
     /// [`Status::dropped`].
     pub fn step(&mut self, from: Incarnation, message: Message) {
-        if !self.core.has_begun() && !validate::is_for_an_empty_log(&message.body) {
+        if !self.core.has_begun() && !validate::is_allowed_on_empty_log(&message.body) {
             return;
         }
         if !validate::is_plausible(&self.core, from, &message) {
@@ -218,25 +220,25 @@ impl Raft {
             return;
         }
         if let Body::Call { start } = message.body {
-            return self.greet(from, start);
+            return self.send_greeting(from, start);
         }
         if let Body::Greeting(greeting) = &message.body {
-            return self.greeted(from, message.term, greeting);
+            return self.on_greeting(from, message.term, greeting);
         }
         if self.core.is_in_startup_check() || self.core.awaits_greeting(from.id) {
             return; // the sender retries whatever matters
         }
         let Message { term, mut body } = message;
         if term < self.core.term() {
-            return self.answer_the_past(from.id, &body);
+            return self.respond_to_stale_term(from.id, &body);
         }
         if let Body::Vote { transfer, .. } = &mut body {
             *transfer &= self.core.configuration().names(from); // leadership is never transferred to a removed node
         }
-        if term > self.core.term() && self.adopts(term, &body) {
+        if term > self.core.term() && self.should_adopt_term(term, &body) {
             self.become_next(Next::Follow { term, leader: None });
         }
-        let next = self.hear(from, term, body);
+        let next = self.dispatch_to_role(from, term, body);
         self.become_next(next);
     }
 
@@ -292,7 +294,7 @@ impl Raft {
     /// Records whether a peer that was just [met](Self::met) transfers leadership whenever it is elected. Such a voter is the
     /// last choice of a leadership transfer.
     pub fn set_no_lead(&mut self, id: NodeId, no_lead: bool) {
-        self.core.met.entry(id).and_modify(|met| met.no_lead = no_lead);
+        self.core.hellos.entry(id).and_modify(|hellos| hellos.no_lead = no_lead);
     }
 
     /// Whether a peer has announced that it does not keep leadership.
@@ -338,9 +340,9 @@ impl Raft {
     ///
     /// # Errors
     /// [`AdminError`]: the members that support only version 1, or what else the cluster is waiting for.
-    pub fn is_raised(&self) -> Result<(), AdminError> {
+    pub fn check_version_raised(&self) -> Result<(), AdminError> {
         match &self.role {
-            Role::Leader(leader) => leader.is_raised(&self.core),
+            Role::Leader(leader) => leader.check_version_raised(&self.core),
             Role::Follower(_) | Role::PreCandidate(_) | Role::Candidate(_) => {
                 Err(AdminError::NotLeader { leader: self.leader() })
             }
@@ -369,7 +371,7 @@ impl Raft {
     }
 
     /// Whether this node's incarnation is in the newest configuration.
-    pub fn is_named(&self) -> bool {
+    pub fn is_in_configuration(&self) -> bool {
         self.configuration().names(self.core.incarnation())
     }
 
@@ -395,20 +397,20 @@ impl Raft {
 
     /// Every batch up to `through` is durable.
     pub fn on_durable(&mut self, through: BatchNumber) {
-        self.core.synced(through);
+        self.core.on_synced(through);
         match &mut self.role {
             Role::Leader(leader) => {
                 leader.advance_commit(&mut self.core);
-                leader.ask_successor(&mut self.core);
+                leader.maybe_send_timeout_now(&mut self.core);
             }
-            Role::Follower(follower) => follower.room_again(&mut self.core),
+            Role::Follower(follower) => follower.report_room_to_leader(&mut self.core),
             Role::PreCandidate(_) | Role::Candidate(_) => {}
         }
     }
 
     /// Reports a sync that completed only part of a batch (a large batch takes several), to show that the disk is not stuck.
-    pub fn disk_answered(&mut self) {
-        self.core.disk_answered();
+    pub fn on_sync_progress(&mut self) {
+        self.core.on_sync_progress();
     }
 
     /// The host has applied everything up to `through`.
@@ -437,17 +439,17 @@ impl Raft {
     }
 
     /// Reports that some evicted entries have been read back, so that the reads waiting for them are retried.
-    pub fn evicted_arrived(&mut self) {
-        self.core.awaits_older = None;
+    pub fn on_evicted_read(&mut self) {
+        self.core.awaits_evicted = None;
         if let Role::Leader(leader) = &mut self.role {
-            leader.evicted_arrived();
+            leader.on_evicted_read();
         }
     }
 
-    /// `places`: frame bytes for which the log has files ready, including the frames that are not durable yet. Entries beyond
+    /// `preallocated_bytes`: frame bytes for which the log has files ready, including the frames that are not durable yet. Entries beyond
     /// that are not accepted. `None`: no limit. `expects_spare`: a single entry beyond that may wait for the log's next file.
-    pub fn places(&mut self, places: Option<u64>, expects_spare: bool) {
-        self.core.set_places(places, expects_spare);
+    pub fn places(&mut self, preallocated_bytes: Option<u64>, expects_spare: bool) {
+        self.core.set_preallocated_bytes(preallocated_bytes, expects_spare);
     }
 
     /// Reports whether the disk is full. If so, a follower skips entries, as at the log's size limit, to leave room for votes.
@@ -455,15 +457,15 @@ impl Raft {
     pub fn set_no_space(&mut self, no_space: bool) {
         self.core.no_space = no_space;
         if let Role::Follower(follower) = &mut self.role {
-            follower.room_again(&mut self.core);
+            follower.report_room_to_leader(&mut self.core);
         }
     }
 
     /// Sets the log's size limit in bytes; `None`: no limit.
-    pub fn bound_log(&mut self, bytes_max: Option<u64>) {
+    pub fn set_log_bound(&mut self, bytes_max: Option<u64>) {
         self.core.config.log_bytes_max = bytes_max;
         if let Role::Follower(follower) = &mut self.role {
-            follower.room_again(&mut self.core);
+            follower.report_room_to_leader(&mut self.core);
         }
     }
 
@@ -488,13 +490,14 @@ impl Raft {
     /// # Panics
     /// If the snapshot is ahead of the applied or the durable index.
     pub fn snapshot_published(&mut self, snapshot: SnapshotId) {
-        self.core.published(snapshot);
+        self.core.on_snapshot_published(snapshot);
     }
 
     /// Whether the latest hello under this node id came from another incarnation.
     pub fn is_displaced(&self, incarnation: Incarnation) -> bool {
-        let met = self.core.met.get(&incarnation.id);
-        incarnation.disk != configuration::ANY_DISK && met.is_some_and(|known| known.disk != incarnation.disk)
+        let hellos = self.core.hellos.get(&incarnation.id);
+        incarnation.disk != configuration::ANY_DISK
+            && hellos.is_some_and(|known| known.disk != incarnation.disk)
     }
 
     /// Reports the result for a snapshot in [`Ready::snapshots_wanted`]: the id of the snapshot that was sent completely, or a
@@ -513,7 +516,10 @@ impl Raft {
     /// Whether [`Self::ready`] would have something to do.
     pub fn has_ready(&self) -> bool {
         let leads_on = matches!(&self.role, Role::Leader(leader) if leader.has_work(&self.core));
-        leads_on || self.core.has_work() || self.told != self.soft_state() || self.has_other_configuration()
+        leads_on
+            || self.core.has_work()
+            || self.reported_soft_state != self.soft_state()
+            || self.has_unreported_configuration()
     }
 
     /// Returns all pending work. Appends are built here, so that entries proposed since the last call share a message.
@@ -522,7 +528,7 @@ impl Raft {
     /// If an evicted entry cannot be read back. Nothing is lost and the next call retries, but the host should stop the node.
     pub fn ready(&mut self, evicted: &mut dyn EvictedEntries) -> Result<Ready, ReadError> {
         if let Role::Leader(leader) = &mut self.role {
-            leader.prepare(&mut self.core, evicted)?;
+            leader.prepare_messages(&mut self.core, evicted)?;
         }
         let committed = self.core.next_committed(evicted)?;
         let core = &mut self.core;
@@ -534,20 +540,20 @@ impl Raft {
         let mut ready = std::mem::take(&mut core.ready);
         (ready.batch, ready.committed) = (batch, committed);
         let soft_state = self.soft_state();
-        if soft_state != self.told {
-            self.told = soft_state;
+        if soft_state != self.reported_soft_state {
+            self.reported_soft_state = soft_state;
             ready.status = Some(soft_state);
         }
-        if self.has_other_configuration() {
-            self.told_configuration = self.configuration().clone();
-            ready.configuration = Some(self.told_configuration.clone());
+        if self.has_unreported_configuration() {
+            self.reported_configuration = self.configuration().clone();
+            ready.configuration = Some(self.reported_configuration.clone());
         }
         Ok(ready)
     }
 
     /// Whether the configuration has changed since it was last reported to the host.
-    fn has_other_configuration(&self) -> bool {
-        !Arc::ptr_eq(&self.told_configuration, self.configuration())
+    fn has_unreported_configuration(&self) -> bool {
+        !Arc::ptr_eq(&self.reported_configuration, self.configuration())
     }
 
     /// Returns the index up to which no entry will be read back any more, so that its segments can be deleted.
@@ -557,7 +563,7 @@ impl Raft {
 
     /// Frees disk space by releasing the entries below the snapshot that were kept for followers.
     pub fn make_room(&mut self) {
-        self.core.log.await_from(None);
+        self.core.log.retain_from(None);
     }
 
     /// Checks the invariants of this module's documentation.
@@ -565,7 +571,7 @@ impl Raft {
     /// # Panics
     /// If an invariant is broken. The message starts with its number.
     pub fn check_invariants(&self) {
-        self.check_ends();
+        self.check_boundary_invariants();
         self.core.check_invariants();
     }
 
@@ -573,8 +579,8 @@ impl Raft {
     ///
     /// # Panics
     /// If an invariant is broken. The message starts with its number.
-    pub fn check_ends(&self) {
-        self.core.check_ends();
+    pub fn check_boundary_invariants(&self) {
+        self.core.check_boundary_invariants();
         let own_vote = self.core.hard_state.vote == Some(self.core.id());
         match &self.role {
             Role::Follower(_) | Role::PreCandidate(_) => {}
@@ -589,9 +595,9 @@ impl Raft {
     fn leader(&self) -> Option<NodeId> {
         match &self.role {
             // A non-voter does not campaign on a timeout, so it stops reporting its leader here: it may have been removed.
-            Role::Follower(follower) => follower
-                .leader
-                .filter(|_| !follower.timed_out || self.core.has_vote() && self.core.lacks_nothing()),
+            Role::Follower(follower) => follower.leader.filter(|_| {
+                !follower.timed_out || self.core.has_vote() && self.core.has_passed_startup_check()
+            }),
             Role::PreCandidate(_) | Role::Candidate(_) => None,
             Role::Leader(_) => Some(self.core.id()),
         }

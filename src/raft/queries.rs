@@ -14,7 +14,7 @@ pub enum Lookup {
     Absent,
     /// A snapshot has replaced the entry at that index.
     Compacted,
-    /// The entry is being read from the disk: ask again after [`Raft::evicted_arrived`].
+    /// The entry is being read from the disk: ask again after [`Raft::on_evicted_read`].
     Reading,
 }
 
@@ -93,13 +93,13 @@ impl Raft {
 
     /// Whether waiting for more committed entries is futile: no leader was heard for an election timeout, or the disk hangs while
     /// reading them.
-    pub fn waits_in_vain(&self) -> bool {
+    pub fn is_commit_wait_futile(&self) -> bool {
         let unled = match &self.role {
             Role::Follower(follower) => follower.timed_out,
             Role::PreCandidate(_) | Role::Candidate(_) => true,
             Role::Leader(_) => false,
         };
-        unled || self.core.hangs_reading()
+        unled || self.core.is_stuck_reading()
     }
 
     /// Whether a membership change is in progress, as far as this node knows, and may still need it.
@@ -120,7 +120,7 @@ impl Raft {
     }
 
     /// Whether this node is one of the followers that the quorum can spare. Those are the voters with the lowest ids.
-    pub fn may_fall_silent(&self) -> bool {
+    pub fn is_spare_follower(&self) -> bool {
         let (Some(leader), configuration) = (self.leader(), self.core.configuration()) else { return false };
         let spare = configuration.voters().count().saturating_sub(1) / 2;
         let mut first = configuration.voters().filter(|voter| voter.id != leader).take(spare);
@@ -129,7 +129,7 @@ impl Raft {
 
     /// Whether no tick has an effect before the next input: this node leads a cluster of one, all is committed, and the cluster
     /// version is final.
-    pub fn is_at_rest(&self) -> bool {
+    pub fn is_quiescent(&self) -> bool {
         let (core, configuration) = (&self.core, self.core.configuration());
         matches!(&self.role, Role::Leader(leader) if leader.peers().is_empty())
             && core.committed == core.log.last().index
@@ -155,13 +155,13 @@ impl Raft {
     /// Whether this node leads and is sending a snapshot to a follower.
     pub fn sends_snapshot(&self) -> bool {
         let Role::Leader(leader) = &self.role else { return false };
-        let (now, patience) = (self.core.now, self.core.config.election_ticks.1);
-        leader.peers().values().any(|peer| peer.awaits_snapshot(now, patience))
+        let (now, timeout) = (self.core.now, self.core.config.election_ticks.1);
+        leader.peers().values().any(|peer| peer.awaits_snapshot(now, timeout))
     }
 
-    /// Whether an entry with this payload is within the [`places`](Self::places) that are left.
-    pub fn has_place(&self, payload_len: usize) -> bool {
-        self.core.has_place(payload_len)
+    /// Whether an entry with this payload is within the [`preallocated_bytes`](Self::places) that are left.
+    pub fn has_disk_space_for(&self, payload_len: usize) -> bool {
+        self.core.has_disk_space_for(payload_len)
     }
 
     /// Bytes on disk of the entries above the last durable snapshot, and of one hard state.

@@ -47,7 +47,7 @@ pub struct Ready {
     /// 12. The leader's log contradicts our committed entries: stop, before doing anything else.
     pub contradiction: Option<Contradiction>,
     /// 13. This node's data directory is stale or has lost data: stop, before doing anything else.
-    pub forgot: Option<Forgot>,
+    pub forgot: Option<StaleDirectoryReport>,
 }
 
 impl Ready {
@@ -97,7 +97,7 @@ pub struct Contradiction {
 
 /// A peer remembers state of this node that its data directory no longer has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Forgot {
+pub struct StaleDirectoryReport {
     /// The peer.
     pub by: NodeId,
     /// What is missing.

@@ -4,7 +4,7 @@ use raftmap_storage::types::{Index, NodeId, Position, Term};
 
 use super::core::Core;
 use super::ready::RoleKind;
-use super::role::progress::{Progress, Sending};
+use super::role::progress::{Progress, ReplicationMode};
 
 /// The state of a Raft core at one moment.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,9 +68,9 @@ pub enum PeerState {
 impl PeerStatus {
     pub(super) fn new(core: &Core, id: NodeId, progress: &Progress) -> Self {
         let state = match progress.sending() {
-            Sending::Probe { .. } => PeerState::Probe,
-            Sending::Replicate => PeerState::Replicate,
-            Sending::Snapshot(_) => PeerState::Snapshot,
+            ReplicationMode::Probe { .. } => PeerState::Probe,
+            ReplicationMode::Replicate => PeerState::Replicate,
+            ReplicationMode::Snapshot(_) => PeerState::Snapshot,
         };
         let (matched, next) = (progress.matched(), progress.next());
         let heard_ms = progress.heard_at().map(|at| core.now.saturating_sub(at) * core.config.tick_ms);

@@ -15,7 +15,7 @@ impl Raft {
                 Next::Stay => return,
                 Next::Follow { term, leader } => self.follow(term, leader),
                 Next::PreCampaign => {
-                    let campaign = Campaign::ask(&mut self.core);
+                    let campaign = Campaign::start_pre_vote(&mut self.core);
                     let then = campaign.outcome(&self.core, Next::Campaign);
                     self.role = Role::PreCandidate(campaign);
                     then
@@ -31,7 +31,7 @@ impl Raft {
     }
 
     fn campaign(&mut self, transfer: bool) -> Next {
-        let campaign = Campaign::run(&mut self.core, transfer);
+        let campaign = Campaign::start_election(&mut self.core, transfer);
         let then = campaign.outcome(&self.core, Next::Lead);
         self.role = Role::Candidate(campaign);
         then
@@ -52,7 +52,7 @@ impl Raft {
             }
             Role::PreCandidate(_) | Role::Candidate(_) => {}
             Role::Leader(leader) => {
-                self.core.log.await_from(None);
+                self.core.log.retain_from(None);
                 self.core.ready.reads_failed.extend(leader.abandon_reads());
             }
         }

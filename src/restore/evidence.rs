@@ -18,13 +18,13 @@ use raftmap_storage::names::COMMIT;
 use raftmap_storage::types::{ClusterId, DiskId, Entry, Index, Position, Term};
 
 use super::RestoreError;
-use super::source::Opened;
+use super::source::OpenedSource;
 use crate::kv::{Limits, Proposal, Request, StateMachine};
 use crate::node::io::state_files::cluster_id_of;
 use crate::node::membership::files::{FILE_BYTES_MAX, decode_commit};
 use crate::node::membership::id_entry;
 use crate::raft::entry::{self, Kind};
-use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, GONE};
+use crate::raft::membership::configuration::{ANY_DISK, ClusterUuid, Configuration, LOST_DISK};
 
 /// What one source shows of its cluster.
 pub(super) struct Evidence {
@@ -33,7 +33,7 @@ pub(super) struct Evidence {
     pub(super) last: Position,
     /// The certificate authority.
     pub(super) authority: Option<ClusterId>,
-    pub(super) claim: Option<Claim>,
+    pub(super) claim: Option<ClusterIdClaim>,
     /// The id that the cluster had at cluster version 1, if it differs from that of `claim`.
     pub(super) earlier_id: Option<ClusterUuid>,
     /// Whether any configuration can be read, of any cluster version.
@@ -43,14 +43,14 @@ pub(super) struct Evidence {
     /// The disk id of the source, and all disk ids in its configurations.
     pub(super) disks: BTreeSet<DiskId>,
     /// The entries that can be read, under each of their indexes.
-    pub(super) entries: BTreeMap<Index, Fingerprint>,
+    pub(super) entries: BTreeMap<Index, EntryFingerprint>,
     /// Entries that the source knows to be committed.
     pub(super) committed: Vec<Position>,
 }
 
 /// The cluster id of a source.
 #[derive(Clone, Copy)]
-pub(super) struct Claim {
+pub(super) struct ClusterIdClaim {
     pub(super) id: ClusterUuid,
     /// The term of the entry that carries the id, unless that entry is known to be committed.
     pub(super) pending: Option<Term>,
@@ -62,7 +62,7 @@ pub(super) struct Claim {
 
 /// Enough of an entry to compare it with another source's.
 #[derive(Clone, Copy)]
-pub(super) struct Fingerprint {
+pub(super) struct EntryFingerprint {
     pub(super) term: Term,
     pub(super) checksum: u32,
     /// The entry holds random numbers, so no other cluster has an equal one. No-ops, the bootstrap entry and a session's
@@ -73,7 +73,7 @@ pub(super) struct Fingerprint {
 impl Evidence {
     /// # Errors
     /// [`RestoreError::OtherCluster`]: a snapshot file of another cluster was put into the data directory.
-    pub(super) fn of<F: Fs>(fs: &F, source: &mut Opened<F>) -> Result<Self, RestoreError> {
+    pub(super) fn of<F: Fs>(fs: &F, source: &mut OpenedSource<F>) -> Result<Self, RestoreError> {
         let bootstrap = source.bootstrap().map(|(bootstrap, _)| bootstrap.cluster);
         let named = source.log.as_ref().and_then(Salvaged::identity).map(|identity| identity.cluster);
         let kept = source.log.iter().flat_map(Salvaged::kept);
@@ -92,7 +92,7 @@ impl Evidence {
             earlier_id: None,
             has_configuration: bootstrap.is_some() || configurations().next().is_some(),
             has_data: source.snapshot.is_some(),
-            disks: disks.filter(|disk| ![ANY_DISK, GONE].contains(disk)).collect(),
+            disks: disks.filter(|disk| ![ANY_DISK, LOST_DISK].contains(disk)).collect(),
             entries: BTreeMap::new(),
             committed: source.headers.iter().map(|header| header.position).collect(),
         };
@@ -114,7 +114,7 @@ impl Evidence {
             let is_write = is_write(&entry);
             let is_unique = is_write || entry::kind(&entry.payload) == Ok(Kind::Configuration);
             let fingerprint =
-                Fingerprint { term: entry.position.term, checksum: entry.payload_crc, is_unique };
+                EntryFingerprint { term: entry.position.term, checksum: entry.payload_crc, is_unique };
             self.entries.extend(entry::positions(&entry).map(|position| (position.index, fingerprint)));
             read = entry.position.index;
             self.has_data |= is_write;
@@ -137,16 +137,16 @@ impl Evidence {
 
     fn find_claim<F: Fs>(
         &mut self,
-        source: &Opened<F>,
+        source: &OpenedSource<F>,
         logged: &[(Position, Configuration)],
         recorded: Option<ClusterUuid>,
         in_entry: Option<(Position, ClusterUuid)>,
     ) {
         let configured = |configuration: &Configuration, pending| {
             let (id, replaces) = (configuration.cluster_id()?, configuration.replaces_cluster_id());
-            Some(Claim { id, pending, configured: true, replaces })
+            Some(ClusterIdClaim { id, pending, configured: true, replaces })
         };
-        let plain = |id, pending| Claim { id, pending, configured: false, replaces: false };
+        let plain = |id, pending| ClusterIdClaim { id, pending, configured: false, replaces: false };
         let in_header = source.headers.iter().find_map(|header| configured(&header.configuration, None));
         let in_log = logged.split_last().and_then(|((position, newest), before)| {
             // A leader appends a configuration only after the one before it is committed.
@@ -173,7 +173,7 @@ impl Evidence {
 
 /// A snapshot's cluster id is committed, so everything later in the same data directory must have it too.
 fn check_snapshots<F: Fs>(
-    source: &Opened<F>,
+    source: &OpenedSource<F>,
     logged: &[(Position, Configuration)],
     recorded: Option<ClusterUuid>,
 ) -> Result<(), RestoreError> {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use raftmap_storage::os::OsFs;
 use raftmap_storage::table::{Part, Record};
 
-use super::snapshot::Reading;
+use super::snapshot::ReadOptions;
 use super::{Found, RestoreError, recovered};
 use crate::kv::{Pair, Scan};
 use crate::progress::{Progress, Reporter};
@@ -30,7 +30,7 @@ pub fn look_past_damage(
     dir: &Path,
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    let reading = Reading { passes_damage: true, ..Reading::new(Reporter::to(progress)) };
+    let reading = ReadOptions { passes_damage: true, ..ReadOptions::new(Reporter::to(progress)) };
     Ok(Found(recovered::gather(&OsFs, &[dir.into()], &reading)?, OsFs))
 }
 

@@ -11,12 +11,12 @@ use super::RestoreError;
 use super::snapshot::Snapshot;
 use crate::kv::{Restore, StateMachine};
 
-pub(super) struct InFile {
+pub(super) struct SnapshotInFile {
     reader: Reader,
     snapshot: Mutex<Snapshot>,
 }
 
-impl InFile {
+impl SnapshotInFile {
     pub(super) fn new(snapshot: Snapshot) -> Self {
         Self { reader: snapshot.reader.clone(), snapshot: snapshot.into() }
     }

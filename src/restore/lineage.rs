@@ -18,9 +18,9 @@
 use raftmap_storage::fs::Fs;
 use raftmap_storage::types::{Index, Position};
 
-use super::evidence::{Claim, Evidence};
-use super::snapshot::{Snapshot, unread};
-use super::source::{Opened, rank};
+use super::evidence::{ClusterIdClaim, Evidence};
+use super::snapshot::{Snapshot, table_read_error};
+use super::source::{OpenedSource, rank};
 use super::{RestoreError, Source};
 use crate::kv::StateMachine;
 use crate::node::membership::id_entry::has_writes;
@@ -32,14 +32,17 @@ pub(super) struct Lineage<'a> {
     /// Equal for linked sources.
     groups: Vec<usize>,
     /// The cluster ids, without those that a later leader has replaced before their commit.
-    claims: Vec<Option<Claim>>,
+    claims: Vec<Option<ClusterIdClaim>>,
     /// The newest source with an id, or else with a configuration: its group is restored.
     anchor: usize,
 }
 
 impl<'a> Lineage<'a> {
     /// Compares the sources, of which there is at least one.
-    pub(super) fn of<F: Fs>(sources: &'a [Evidence], opened: &mut [Opened<F>]) -> Result<Self, RestoreError> {
+    pub(super) fn of<F: Fs>(
+        sources: &'a [Evidence],
+        opened: &mut [OpenedSource<F>],
+    ) -> Result<Self, RestoreError> {
         let claims = sources.iter().map(|source| source.claim).collect();
         let mut lineage = Self { sources, groups: (0..sources.len()).collect(), claims, anchor: 0 };
         for (one, other) in
@@ -57,7 +60,7 @@ impl<'a> Lineage<'a> {
     }
 
     /// Whether the source may contribute to the result.
-    pub(super) fn uses(&self, source: usize) -> bool {
+    pub(super) fn is_source_used(&self, source: usize) -> bool {
         self.groups[source] == self.groups[self.anchor]
     }
 
@@ -66,7 +69,7 @@ impl<'a> Lineage<'a> {
         self.claims[self.anchor].map(|claim| claim.id)
     }
 
-    pub(super) fn describe<F: Fs>(&self, at: usize, source: &Opened<F>) -> Source {
+    pub(super) fn describe<F: Fs>(&self, at: usize, source: &OpenedSource<F>) -> Source {
         let Evidence { path, last, claim, .. } = &self.sources[at];
         Source {
             path: path.clone(),
@@ -74,13 +77,15 @@ impl<'a> Lineage<'a> {
             term: last.term.0,
             damage: source.damage.clone().or_else(|| source.outdated.clone()),
             cluster_id: claim.map(|claim| claim.id),
-            ignored: !self.uses(at),
+            ignored: !self.is_source_used(at),
         }
     }
 
     /// Refuses a result that ends at `end` if an ignored source goes further: that source may be from the intended cluster.
     pub(super) fn check_ignored(&self, end: Position) -> Result<(), RestoreError> {
-        for source in self.all().filter(|source| !self.uses(*source)).map(|source| &self.sources[source]) {
+        for source in
+            self.all().filter(|source| !self.is_source_used(*source)).map(|source| &self.sources[source])
+        {
             let outranks = !source.entries.is_empty() && rank(source.last) > rank(end);
             let has_more = source.has_data && (source.last.index > end.index || source.last.term > end.term);
             if outranks || has_more {
@@ -109,7 +114,9 @@ impl<'a> Lineage<'a> {
     /// the first holds only an id entry: at cluster version 1, logs have no link before their first write.
     fn drop_uncommitted_ids(&mut self) {
         for (at, source) in self.sources.iter().enumerate() {
-            let Some(Claim { id, pending: Some(term), configured, .. }) = source.claim else { continue };
+            let Some(ClusterIdClaim { id, pending: Some(term), configured, .. }) = source.claim else {
+                continue;
+            };
             let is_blank = !configured && !source.has_data;
             let replaces = |(other_at, other): (usize, &Evidence)| {
                 let is_later = other.last.term > term && rank(other.last) >= rank(source.last);
@@ -149,14 +156,14 @@ impl<'a> Lineage<'a> {
         for (one, other) in self.pairs() {
             let mut common = common_entries(&self.sources[one], &self.sources[other]);
             if let Some(entry) = common.find(|entry| !entry.is_equal) {
-                return Err(self.diverged(one, other, entry.index));
+                return Err(self.diverged_error(one, other, entry.index));
             }
         }
         Ok(())
     }
 
     /// A snapshot has no entries to compare. Another source that reaches its position must compute the same map there.
-    fn check_maps<F: Fs>(&mut self, opened: &mut [Opened<F>]) -> Result<(), RestoreError> {
+    fn check_maps<F: Fs>(&mut self, opened: &mut [OpenedSource<F>]) -> Result<(), RestoreError> {
         for one in self.all() {
             let Some(position) = opened[one].snapshot.as_ref().map(Snapshot::position) else { continue };
             let mut digest = None;
@@ -167,7 +174,8 @@ impl<'a> Lineage<'a> {
                     continue;
                 }
                 let mut summary_of = |source: usize| -> Result<_, RestoreError> {
-                    let summary = |map: StateMachine| Ok((has_writes(&map), map.digest().map_err(unread)?));
+                    let summary =
+                        |map: StateMachine| Ok((has_writes(&map), map.digest().map_err(table_read_error)?));
                     opened[source].map_at(position)?.map(summary).transpose()
                 };
                 let Some((is_written, theirs)) = summary_of(other)? else { continue };
@@ -175,7 +183,9 @@ impl<'a> Lineage<'a> {
                     digest = Some(summary_of(one)?.map(|(_, digest)| digest));
                 }
                 match digest.flatten() {
-                    Some(ours) if ours != theirs => return Err(self.diverged(one, other, position.index)),
+                    Some(ours) if ours != theirs => {
+                        return Err(self.diverged_error(one, other, position.index));
+                    }
                     Some(_) if is_written => self.link(one, other),
                     Some(_) | None => {}
                 }
@@ -184,7 +194,7 @@ impl<'a> Lineage<'a> {
         Ok(())
     }
 
-    fn choose_anchor<F: Fs>(&mut self, opened: &[Opened<F>]) {
+    fn choose_anchor<F: Fs>(&mut self, opened: &[OpenedSource<F>]) {
         let standing = |at: usize| {
             (self.claims[at].is_some(), self.claims[at].is_some() || self.sources[at].has_configuration)
         };
@@ -201,20 +211,20 @@ impl<'a> Lineage<'a> {
     }
 
     /// The newest log decides the result, so it must have all that is committed (Leader Completeness, Raft paper 5.4).
-    fn check_committed<F: Fs>(&self, opened: &[Opened<F>]) -> Result<(), RestoreError> {
-        let used = || self.all().filter(|source| self.uses(*source));
+    fn check_committed<F: Fs>(&self, opened: &[OpenedSource<F>]) -> Result<(), RestoreError> {
+        let used = || self.all().filter(|source| self.is_source_used(*source));
         let newest = used().max_by_key(|source| rank(self.sources[*source].last)).unwrap_or(self.anchor);
         for other in used().filter(|other| *other != newest) {
             if let Some(entry) =
                 self.sources[other].committed.iter().find(|it| opened[newest].contradicts(**it))
             {
-                return Err(self.diverged(other, newest, entry.index));
+                return Err(self.diverged_error(other, newest, entry.index));
             }
         }
         Ok(())
     }
 
-    fn diverged(&self, one: usize, other: usize, index: Index) -> RestoreError {
+    fn diverged_error(&self, one: usize, other: usize, index: Index) -> RestoreError {
         let (one, other) = (self.sources[one].path.clone(), self.sources[other].path.clone());
         RestoreError::Diverged { one, other, index: index.0 }
     }
@@ -227,15 +237,19 @@ fn are_linked(one: &Evidence, other: &Evidence) -> bool {
 }
 
 /// An index at which two sources have entries of one term.
-struct Common {
+struct CommonEntry {
     index: Index,
     is_equal: bool,
     is_unique: bool,
 }
 
-fn common_entries<'a>(one: &'a Evidence, other: &'a Evidence) -> impl Iterator<Item = Common> + use<'a> {
+fn common_entries<'a>(one: &'a Evidence, other: &'a Evidence) -> impl Iterator<Item = CommonEntry> + use<'a> {
     one.entries.iter().filter_map(|(index, ours)| {
         let theirs = other.entries.get(index).filter(|theirs| theirs.term == ours.term)?;
-        Some(Common { index: *index, is_equal: ours.checksum == theirs.checksum, is_unique: ours.is_unique })
+        Some(CommonEntry {
+            index: *index,
+            is_equal: ours.checksum == theirs.checksum,
+            is_unique: ours.is_unique,
+        })
     })
 }

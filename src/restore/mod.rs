@@ -75,8 +75,8 @@ use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
 
 #[doc(hidden)]
 pub use self::export::{Exported, look_past_damage};
-use self::recovered::Left;
-use self::snapshot::Reading;
+use self::recovered::RecoveredState;
+use self::snapshot::ReadOptions;
 use crate::config::NodeConfig;
 use crate::kv::{self, Page, Scan};
 use crate::node::io::state_files::StateFiles;
@@ -89,11 +89,11 @@ use crate::progress::{Progress, Reporter, Step};
 use crate::raft::Version;
 use crate::raft::entry::CONFIGURATION;
 use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
-use crate::source::{SourceError, Unread};
+use crate::source::{OpenSourceError, SourceError};
 
 /// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
 /// members may have assigned after the end of the sources must never be reused.
-const GAP: u64 = 1 << 32;
+const INDEX_GAP: u64 = 1 << 32;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
 /// members that are not among the sources, are lost.
@@ -120,7 +120,7 @@ pub struct Source {
 }
 
 /// The state recovered from the sources. Their data directories stay locked until this value is dropped.
-pub struct Found<F: Fs = OsFs>(Left<F>, F);
+pub struct Found<F: Fs = OsFs>(RecoveredState<F>, F);
 
 impl<F: Fs> std::fmt::Debug for Found<F> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -244,11 +244,11 @@ pub enum RestoreError {
     },
 }
 
-impl From<Unread> for RestoreError {
-    fn from(error: Unread) -> Self {
+impl From<OpenSourceError> for RestoreError {
+    fn from(error: OpenSourceError) -> Self {
         match error {
-            Unread::Source(error) => Self::Source(error),
-            Unread::Backup(error) => Self::Snapshot(error),
+            OpenSourceError::Source(error) => Self::Source(error),
+            OpenSourceError::Backup(error) => Self::Snapshot(error),
         }
     }
 }
@@ -274,13 +274,13 @@ pub fn look_with_progress(
     sources: &[PathBuf],
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    Ok(Found(recovered::gather(&OsFs, sources, &Reading::new(Reporter::to(progress)))?, OsFs))
+    Ok(Found(recovered::gather(&OsFs, sources, &ReadOptions::new(Reporter::to(progress)))?, OsFs))
 }
 
 /// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(recovered::gather(&fs, sources, &Reading::new(Reporter::default()))?, fs))
+    Ok(Found(recovered::gather(&fs, sources, &ReadOptions::new(Reporter::default()))?, fs))
 }
 
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
@@ -288,11 +288,12 @@ pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreErr
 pub fn unlisted_damaged(sources: &[PathBuf]) -> Vec<PathBuf> {
     let has_files =
         |folder: &PathBuf| OsFs.list(folder).is_ok_and(|names| names.iter().any(|name| is_of_node(name)));
-    let is_listed = |folder: &PathBuf| sources.iter().any(|source| resolved(source) == resolved(folder));
+    let is_listed =
+        |folder: &PathBuf| sources.iter().any(|source| canonical_path(source) == canonical_path(folder));
     sources.iter().map(|source| source.join(DAMAGED)).filter(|it| has_files(it) && !is_listed(it)).collect()
 }
 
-fn resolved(path: &Path) -> PathBuf {
+fn canonical_path(path: &Path) -> PathBuf {
     path.canonicalize().unwrap_or_else(|_| path.into())
 }
 
@@ -318,7 +319,7 @@ impl<F: Fs> Found<F> {
     /// # Errors
     /// [`RestoreError::Snapshot`]: a source can no longer be read. [`RestoreError::Source`]: that copy has no room.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
-        let copied = self.0.in_file.as_ref().map(in_file::InFile::map).transpose()?;
+        let copied = self.0.in_file.as_ref().map(in_file::SnapshotInFile::map).transpose()?;
         copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::unread)
     }
 
@@ -395,7 +396,7 @@ impl<F: Fs> Found<F> {
         let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
         let log = Options::new(config.max_raft_state, payload_max);
         let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
-        target::check_place(&fs, &left, dir)?;
+        target::check_target_directory(&fs, &left, dir)?;
         let (mut wal, recovered, _) =
             match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
                 Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
@@ -404,12 +405,12 @@ impl<F: Fs> Found<F> {
         if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
             return Err(not_empty());
         }
-        let Left { mut map, in_file, configuration, term, progress, .. } = left;
-        let (index, term) = (Index(map.applied().index.0.saturating_add(GAP)), term.next());
+        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
+        let (index, term) = (Index(map.applied().index.0.saturating_add(INDEX_GAP)), term.next());
         let base = Position { index, term: map.applied().term };
         map.pass_to(Position { index, term });
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
-        let configuration = next_era(&fs, configuration, node, incarnation, dir)?;
+        let configuration = first_configuration(&fs, configuration, node, incarnation, dir)?;
         let (cluster_id, source_cluster_id) =
             (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
         let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
@@ -417,7 +418,7 @@ impl<F: Fs> Found<F> {
         record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
         let target = jobs::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
         let (header, writing) =
-            ((map.applied(), &configuration), |bytes| progress.counting(Step::Writing, bytes));
+            ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
         let written = match &in_file {
             Some(file) => {
                 jobs::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
@@ -476,7 +477,7 @@ fn address(options: &NodeOptions) -> Result<Address, StartError> {
 }
 
 /// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
-fn next_era(
+fn first_configuration(
     fs: &impl Fs,
     before: Configuration,
     node: NodeId,

@@ -60,13 +60,13 @@ impl PastDamage {
         }
         let mut map = map.clone();
         map.freeze();
-        let mut inputs = inputs(&map).map_err(unread)?;
+        let mut inputs = inputs(&map).map_err(table_read_error)?;
         let mut last: Option<Bytes> = None;
         while let Some(at) =
             (0..inputs.len()).filter_map(|at| Some((inputs[at].rank()?, at))).min().map(|(_, at)| at)
         {
             let (part, age) = (inputs[at].part, inputs[at].age);
-            let visited = match inputs[at].advance().map_err(unread)? {
+            let visited = match inputs[at].advance().map_err(table_read_error)? {
                 Some(Remnant::Lost { from, below }) => {
                     let is_one = below == successor(&from);
                     let lost =
@@ -130,7 +130,7 @@ fn keys_of(request: &Request, index: u64) -> Option<Vec<Bytes>> {
     }
 }
 
-type Rest<'a> = Box<dyn Iterator<Item = Result<Remnant, TableError>> + 'a>;
+type RemainingRemnants<'a> = Box<dyn Iterator<Item = Result<Remnant, TableError>> + 'a>;
 
 /// One part of one layer.
 struct Input<'a> {
@@ -138,7 +138,7 @@ struct Input<'a> {
     /// 0 for the newest layer.
     age: usize,
     first: Option<Remnant>,
-    rest: Rest<'a>,
+    rest: RemainingRemnants<'a>,
     /// The end of the last range that it has lost.
     lost_below: Bytes,
 }
@@ -170,8 +170,11 @@ fn inputs(map: &StateMachine) -> Result<Vec<Input<'_>>, TableError> {
                     version,
                 })
             });
-        let tables = map.tables().iter().rev().map(|table| Box::new(table.remnants(part)) as Rest<'_>);
-        for (age, mut rest) in std::iter::once(Box::new(frozen) as Rest<'_>).chain(tables).enumerate() {
+        let tables =
+            map.tables().iter().rev().map(|table| Box::new(table.remnants(part)) as RemainingRemnants<'_>);
+        for (age, mut rest) in
+            std::iter::once(Box::new(frozen) as RemainingRemnants<'_>).chain(tables).enumerate()
+        {
             inputs.push(Input { part, age, first: rest.next().transpose()?, rest, lost_below: Bytes::new() });
         }
     }

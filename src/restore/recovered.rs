@@ -12,26 +12,26 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Piece, Salvaged};
 
 use super::evidence::Evidence;
-use super::in_file::InFile;
+use super::in_file::SnapshotInFile;
 use super::lineage::Lineage;
 use super::past_damage::PastDamage;
-use super::snapshot::{Reading, Snapshot};
-use super::source::{self, Opened, later, rank};
-use super::{RestoreError, Source, resolved};
+use super::snapshot::{ReadOptions, Snapshot};
+use super::source::{self, OpenedSource, more_up_to_date, rank};
+use super::{RestoreError, Source, canonical_path};
 use crate::kv::StateMachine;
 use crate::node::snapshot::jobs;
 use crate::progress::Reporter;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
 
 /// The recovered state.
-pub(super) struct Left<F: Fs> {
+pub(super) struct RecoveredState<F: Fs> {
     pub(super) sources: Vec<Source>,
     pub(super) cluster: ClusterId,
     /// The id of the cluster whose history this is.
     pub(super) cluster_id: Option<ClusterUuid>,
     /// With `in_file`, it lacks its pairs.
     pub(super) map: StateMachine,
-    pub(super) in_file: Option<InFile>,
+    pub(super) in_file: Option<SnapshotInFile>,
     /// Only for an export of tables that may be damaged.
     pub(super) past_damage: Option<PastDamage>,
     pub(super) progress: Reporter,
@@ -42,14 +42,18 @@ pub(super) struct Left<F: Fs> {
     /// The index after the map's, if damage is why the replay ended.
     pub(super) missing: Option<Index>,
     /// Keeps the sources locked, so that no node starts from one while it is read or restored.
-    _held: Vec<Opened<F>>,
+    _held: Vec<OpenedSource<F>>,
 }
 
 /// Reads the sources and merges their content.
-pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf], reading: &Reading) -> Result<Left<F>, RestoreError> {
+pub(super) fn recover_from_sources<F: Fs>(
+    fs: &F,
+    paths: &[PathBuf],
+    reading: &ReadOptions,
+) -> Result<RecoveredState<F>, RestoreError> {
     let mut named = BTreeSet::new();
-    let paths = paths.iter().filter(|path| named.insert(resolved(path)));
-    let mut opened = paths.map(|path| Opened::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
+    let paths = paths.iter().filter(|path| named.insert(canonical_path(path)));
+    let mut opened = paths.map(|path| OpenedSource::new(fs, path, reading)).collect::<Result<Vec<_>, _>>()?;
     if opened.is_empty() {
         return Err(RestoreError::NoSource);
     }
@@ -60,22 +64,26 @@ pub(super) fn gather<F: Fs>(fs: &F, paths: &[PathBuf], reading: &Reading) -> Res
             return Err(RestoreError::Directory { path: source.path.clone(), source: failure });
         }
     }
-    Ok(Left { _held: opened, ..merged? })
+    Ok(RecoveredState { _held: opened, ..merged? })
 }
 
-fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>], reading: &Reading) -> Result<Left<F>, RestoreError> {
+fn merge<F: Fs>(
+    fs: &F,
+    opened: &mut [OpenedSource<F>],
+    reading: &ReadOptions,
+) -> Result<RecoveredState<F>, RestoreError> {
     let evidence = opened.iter_mut().map(|source| Evidence::of(fs, source)).collect::<Result<Vec<_>, _>>()?;
     let lineage = Lineage::of(&evidence, opened)?;
     let sources = opened.iter().enumerate().map(|(at, source)| lineage.describe(at, source)).collect();
-    let term = opened.iter().map(Opened::term).max().unwrap_or_default();
+    let term = opened.iter().map(OpenedSource::term).max().unwrap_or_default();
 
-    let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.uses(*at));
-    let mut used: Vec<&mut Opened<F>> = used.map(|(_, source)| source).collect();
-    let Some((cluster, configuration, map, in_file)) = begin(&mut used)? else {
+    let used = opened.iter_mut().enumerate().filter(|(at, _)| lineage.is_source_used(*at));
+    let mut used: Vec<&mut OpenedSource<F>> = used.map(|(_, source)| source).collect();
+    let Some((cluster, configuration, map, in_file)) = starting_state(&mut used)? else {
         lineage.check_ignored(Position::ZERO)?;
         return Err(RestoreError::NoBeginning);
     };
-    let mut left = Left {
+    let mut left = RecoveredState {
         sources,
         cluster,
         cluster_id: None,
@@ -94,10 +102,10 @@ fn merge<F: Fs>(fs: &F, opened: &mut [Opened<F>], reading: &Reading) -> Result<L
     Ok(left)
 }
 
-type Beginning = (ClusterId, Configuration, StateMachine, Option<InFile>);
+type StartingState = (ClusterId, Configuration, StateMachine, Option<SnapshotInFile>);
 
 /// The starting state: the newest intact snapshot, or else an empty map if a log has its first entry.
-fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Result<Option<Beginning>, RestoreError> {
+fn starting_state<F: Fs>(opened: &mut [&mut OpenedSource<F>]) -> Result<Option<StartingState>, RestoreError> {
     let logs = opened.iter().filter_map(|source| source.log.as_ref());
     let log_end = logs.map(|log| log.last(Index(u64::MAX)).index).max().unwrap_or_default();
     let mut snapshots: Vec<&mut Snapshot> =
@@ -107,7 +115,7 @@ fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Result<Option<Beginning>, Rest
         let stays_in_file = snapshot.needs_copy() && log_end <= snapshot.position().index;
         let map = if stays_in_file { snapshot.outline()? } else { snapshot.map()? };
         if let (Some(map), Ok(configuration)) = (map, jobs::configuration_of(&snapshot.reader)) {
-            let in_file = stays_in_file.then(|| InFile::new(snapshot.clone()));
+            let in_file = stays_in_file.then(|| SnapshotInFile::new(snapshot.clone()));
             return Ok(Some((snapshot.reader.header().cluster, configuration, map, in_file)));
         }
     }
@@ -117,17 +125,17 @@ fn begin<F: Fs>(opened: &mut [&mut Opened<F>]) -> Result<Option<Beginning>, Rest
 }
 
 /// For each piece of each log, the highest entry that belongs to the recovered history. All earlier entries of the piece do too.
-type Belongs = BTreeMap<(usize, Piece), Index>;
+type PieceLimits = BTreeMap<(usize, Piece), Index>;
 
-impl<F: Fs> Left<F> {
+impl<F: Fs> RecoveredState<F> {
     /// Applies the entries after the map's position, stopping at the first that no source has intact.
-    fn replay(&mut self, opened: &mut [&mut Opened<F>]) -> Result<(), RestoreError> {
+    fn replay(&mut self, opened: &mut [&mut OpenedSource<F>]) -> Result<(), RestoreError> {
         let mut logs: Vec<&mut Salvaged<F>> =
             opened.iter_mut().filter_map(|source| source.log.as_mut()).collect();
         let base = self.map.applied();
         let (mut limit, mut is_cut_short) = (Index(u64::MAX), false);
         let (last, belongs) = loop {
-            match put_together(&logs, base, limit) {
+            match find_history_pieces(&logs, base, limit) {
                 Ok(found) => break found,
                 Err(unknown) => (is_cut_short, limit) = (true, unknown.prev()),
             }
@@ -170,13 +178,13 @@ impl<F: Fs> Left<F> {
 ///
 /// # Errors
 /// The highest index at which the sources do not determine the right entry.
-fn put_together<F: Fs>(
+fn find_history_pieces<F: Fs>(
     logs: &[&mut Salvaged<F>],
     base: Position,
     limit: Index,
-) -> Result<(Index, Belongs), Index> {
+) -> Result<(Index, PieceLimits), Index> {
     let best = logs.iter().map(|log| log.last(limit)).fold(base, later);
-    let mut belongs = Belongs::new();
+    let mut belongs = PieceLimits::new();
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
         let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));
         let known = places().find(|(at, (_, piece))| belongs.contains_key(&(*at, *piece)));

@@ -9,7 +9,7 @@ use raftmap_storage::table::{BlockCache, Table, TableDir, TableError};
 use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
-use super::unnamed::Unnamed;
+use super::unnamed::UnnamedFileFs;
 use crate::kv::{Restore, StateMachine};
 use crate::node::snapshot::jobs::{self, LoadError};
 use crate::node::snapshot::tables::{self, Spilling};
@@ -29,7 +29,7 @@ const REPORTED_BYTES: usize = 64 << 10;
 
 /// How the sources are read.
 #[derive(Clone)]
-pub(super) struct Reading {
+pub(super) struct ReadOptions {
     /// Whether a snapshot of this many bytes is loaded into memory.
     pub(super) is_loaded: fn(u64) -> bool,
     /// Whether tables are used without being verified: see [`past_damage`](super::past_damage).
@@ -37,7 +37,7 @@ pub(super) struct Reading {
     pub(super) progress: Reporter,
 }
 
-impl Reading {
+impl ReadOptions {
     pub(super) fn new(progress: Reporter) -> Self {
         let is_loaded = |bytes| bytes <= LOADED_BYTES_MAX && fits_in_memory(bytes);
         Self { is_loaded, passes_damage: false, progress }
@@ -73,7 +73,11 @@ enum Pairs {
 
 impl Snapshot {
     /// A file that was given as a backup.
-    pub(super) fn alone(reader: Reader, source: &Path, reading: &Reading) -> Result<Self, RestoreError> {
+    pub(super) fn from_backup(
+        reader: Reader,
+        source: &Path,
+        reading: &ReadOptions,
+    ) -> Result<Self, RestoreError> {
         if tables::needs_tables(&reader).map_err(RestoreError::Snapshot)? {
             return Err(RestoreError::NeedsTables { path: source.into() });
         }
@@ -85,10 +89,10 @@ impl Snapshot {
     pub(super) fn in_directory<F: Fs>(
         reader: Reader,
         (fs, dir, disk): (&F, &Path, Option<DiskId>),
-        reading: &Reading,
+        reading: &ReadOptions,
     ) -> Result<Self, RestoreError> {
         if !tables::needs_tables(&reader).map_err(RestoreError::Snapshot)? {
-            return Self::alone(reader, dir, reading);
+            return Self::from_backup(reader, dir, reading);
         }
         let tables = open_tables(fs, dir, disk, reader.id().position).map_err(RestoreError::Snapshot)?;
         if !reading.passes_damage {
@@ -120,7 +124,7 @@ impl Snapshot {
     }
 
     fn read(&self, mut feed: impl FnMut(&[u8])) -> Result<(), SnapshotError> {
-        let mut has_read = self.progress.counting(Step::Reading, self.reader.content_len());
+        let mut has_read = self.progress.byte_counter(Step::Reading, self.reader.content_len());
         self.reader.content().try_for_each(|chunk| chunk.inspect(|it| has_read(it.len())).map(|it| feed(&it)))
     }
 
@@ -152,7 +156,7 @@ impl Snapshot {
     /// The outer error is that of the temporary file, which says nothing about the snapshot.
     fn copy_to_table(&self) -> Result<Result<StateMachine, LoadError>, RestoreError> {
         let dir = std::env::temp_dir();
-        let tables = TableDir::new(Unnamed, &dir, DiskId([0; 16]), BlockCache::new(CACHE_BYTES));
+        let tables = TableDir::new(UnnamedFileFs, &dir, DiskId([0; 16]), BlockCache::new(CACHE_BYTES));
         let mut spilling = Spilling::new(&tables, self.position().index.0);
         if let Err(error) = self.read(|chunk| spilling.feed(chunk)) {
             return Ok(Err(error.into()));
@@ -186,7 +190,7 @@ fn open_tables<F: Fs>(
 }
 
 fn verify(tables: &[Table], progress: &Reporter) -> Result<(), SnapshotError> {
-    let mut report = progress.counting(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
+    let mut report = progress.byte_counter(Step::Verifying, tables.iter().map(Table::record_bytes).sum());
     let mut unreported = 0;
     for table in tables {
         table.verify_with_progress(|bytes| {
@@ -201,6 +205,6 @@ fn verify(tables: &[Table], progress: &Reporter) -> Result<(), SnapshotError> {
 }
 
 /// A table that was intact a moment ago cannot be read.
-pub(super) fn unread(error: TableError) -> RestoreError {
+pub(super) fn table_read_error(error: TableError) -> RestoreError {
     RestoreError::Snapshot(error.into())
 }

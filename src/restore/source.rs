@@ -9,7 +9,7 @@ use raftmap_storage::types::{ClusterId, Entry, Index, Position, Term};
 use raftmap_storage::{Salvaged, salvage};
 
 use super::RestoreError;
-use super::snapshot::{Reading, Snapshot, unread};
+use super::snapshot::{ReadOptions, Snapshot, table_read_error};
 use crate::kv::{self, Limits, Proposal, Span, StateMachine};
 use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
@@ -17,7 +17,7 @@ use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
 use crate::source::{self, Identified};
 
-pub(super) struct Opened<F: Fs> {
+pub(super) struct OpenedSource<F: Fs> {
     pub(super) path: PathBuf,
     /// The backup itself, or the newest intact snapshot in a data directory.
     pub(super) snapshot: Option<Snapshot>,
@@ -36,39 +36,48 @@ pub(super) struct SnapshotHeader {
     pub(super) configuration: Configuration,
 }
 
-impl<F: Fs> Opened<F> {
-    pub(super) fn new(fs: &F, path: &Path, reading: &Reading) -> Result<Self, RestoreError> {
+impl<F: Fs> OpenedSource<F> {
+    pub(super) fn new(fs: &F, path: &Path, reading: &ReadOptions) -> Result<Self, RestoreError> {
         match source::identify(fs, path, &reading.progress)? {
-            Identified::InPlace(_) => Self::in_place(fs, path, reading),
-            Identified::Received(backup) => Self::received(path, *backup, reading),
+            Identified::InPlace(_) => Self::open_in_place(fs, path, reading),
+            Identified::Received(backup) => Self::from_received_backup(path, *backup, reading),
         }
     }
 
-    fn received(path: &Path, backup: Reader, reading: &Reading) -> Result<Self, RestoreError> {
+    fn from_received_backup(
+        path: &Path,
+        backup: Reader,
+        reading: &ReadOptions,
+    ) -> Result<Self, RestoreError> {
         let headers =
             SnapshotHeader::new(path.into(), backup.header(), backup.roster()).into_iter().collect();
-        refuse_later(&backup, path)?;
-        let snapshot = Some(Snapshot::alone(backup, path, reading)?);
+        reject_later_format(&backup, path)?;
+        let snapshot = Some(Snapshot::from_backup(backup, path, reading)?);
         Ok(Self { path: path.into(), snapshot, headers, log: None, damage: None, outdated: None })
     }
 
-    fn in_place(fs: &F, path: &Path, reading: &Reading) -> Result<Self, RestoreError> {
+    fn open_in_place(fs: &F, path: &Path, reading: &ReadOptions) -> Result<Self, RestoreError> {
         let unread = |source| RestoreError::Directory { path: path.into(), source };
         let is_file = fs
             .list(path)
             .is_err_and(|error| matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound));
-        let log = (!is_file).then(|| salvage(fs.clone(), path, CONFIGURATION)).transpose().map_err(unread)?;
-        let files =
-            log.as_ref().map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots).map_err(unread)?;
+        let log = (!is_file)
+            .then(|| salvage(fs.clone(), path, CONFIGURATION))
+            .transpose()
+            .map_err(table_read_error)?;
+        let files = log
+            .as_ref()
+            .map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots)
+            .map_err(table_read_error)?;
         let mut damage = log.as_ref().and_then(Salvaged::damage).map(ToString::to_string);
         let mut snapshot = None;
         let open = |file| {
-            let reader = Reader::open_file_with_progress(fs, file, reading.progress.verifying())
+            let reader = Reader::open_file_with_progress(fs, file, reading.progress.verification_callback())
                 .map_err(RestoreError::Snapshot)?;
-            refuse_later(&reader, path)?;
+            reject_later_format(&reader, path)?;
             match &log {
                 Some(log) => Snapshot::in_directory(reader, (fs, path, log.disk()), reading),
-                None => Snapshot::alone(reader, path, reading),
+                None => Snapshot::from_backup(reader, path, reading),
             }
         };
         for file in &files {
@@ -169,7 +178,7 @@ impl SnapshotHeader {
 }
 
 /// An intact snapshot that this release cannot decode must not be passed over as if it were damaged.
-fn refuse_later(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
+fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
     let content = kv::Restore::new().feed(first.get(..1).unwrap_or_default());
     let what = match (jobs::configuration_of(snapshot), content) {
@@ -183,7 +192,7 @@ fn refuse_later(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
 /// Applies the next entry to the map. Returns the configuration, if the entry is one.
 pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Configuration>, RestoreError> {
     for (position, proposal) in proposals(map, entry)? {
-        map.apply(position, proposal).map_err(unread)?;
+        map.apply(position, proposal).map_err(table_read_error)?;
     }
     if map.applied() != entry.position {
         map.skip(entry.position);
@@ -192,7 +201,7 @@ pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Conf
     is_configuration
         .then(|| Configuration::decode(&entry.payload))
         .transpose()
-        .map_err(|it| unknown(entry, it))
+        .map_err(|it| unsupported_entry(entry, it))
 }
 
 /// The proposals in the map's next entry. Raft's own entries have none.
@@ -201,23 +210,23 @@ pub(super) fn proposals(
     entry: &Entry,
 ) -> Result<Vec<(Position, Proposal)>, RestoreError> {
     if entry::first_index(entry) != map.applied().index.next() {
-        return Err(unknown(entry, format!("it does not follow entry {}", map.applied())));
+        return Err(unsupported_entry(entry, format!("it does not follow entry {}", map.applied())));
     }
-    Ok(match entry::kind(&entry.payload).map_err(|error| unknown(entry, error))? {
+    Ok(match entry::kind(&entry.payload).map_err(|error| unsupported_entry(entry, error))? {
         Kind::NoOp | Kind::Bootstrap | Kind::Configuration => Vec::new(),
         Kind::Command => {
             let proposal = Proposal::decode(entry.payload.get(1..).unwrap_or_default(), map.limits());
-            vec![(entry.position, proposal.map_err(|error| unknown(entry, error))?)]
+            vec![(entry.position, proposal.map_err(|error| unsupported_entry(entry, error))?)]
         }
         Kind::Span => {
             let (count, body) = entry::span_body(&entry.payload);
-            let span = Span::decode(count, body).map_err(|error| unknown(entry, error))?;
+            let span = Span::decode(count, body).map_err(|error| unsupported_entry(entry, error))?;
             entry::positions(entry).zip(span.proposals()).collect()
         }
     })
 }
 
-fn unknown(entry: &Entry, what: impl ToString) -> RestoreError {
+fn unsupported_entry(entry: &Entry, what: impl ToString) -> RestoreError {
     RestoreError::Entry { index: entry.position.index.0, what: what.to_string() }
 }
 
@@ -227,6 +236,6 @@ pub(super) fn rank(position: Position) -> (Term, Index) {
 }
 
 /// The position with the higher [`rank`].
-pub(super) fn later(one: Position, other: Position) -> Position {
+pub(super) fn more_up_to_date(one: Position, other: Position) -> Position {
     if rank(one) < rank(other) { other } else { one }
 }

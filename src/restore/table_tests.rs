@@ -132,8 +132,12 @@ fn tables_are_read_without_the_log_but_a_snapshot_file_not_without_its_directory
 
 fn look_as_large(sources: &[PathBuf], progress: Reporter) -> Found {
     Found(
-        recovered::gather(&OsFs, sources, &Reading { is_loaded: |_| false, ..Reading::new(progress) })
-            .unwrap(),
+        recovered::gather(
+            &OsFs,
+            sources,
+            &ReadOptions { is_loaded: |_| false, ..ReadOptions::new(progress) },
+        )
+        .unwrap(),
         OsFs,
     )
 }

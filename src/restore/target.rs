@@ -7,8 +7,8 @@ use raftmap_storage::os::{OsFs, anchored, check_writable};
 use raftmap_storage::types::{NodeId, Position};
 use raftmap_storage::{Identity, Kind, OpenError};
 
-use super::recovered::Left;
-use super::{Found, RestoreError, address, resolved};
+use super::recovered::RecoveredState;
+use super::{Found, RestoreError, address, canonical_path};
 use crate::node::{NodeOptions, StartError};
 
 impl Found {
@@ -19,7 +19,7 @@ impl Found {
     pub fn check(&self, options: &NodeOptions) -> Result<(), RestoreError> {
         address(options)?;
         let dir = &anchored(&options.config.dir);
-        let kind = check_place(&OsFs, &self.0, dir)?;
+        let kind = check_target_directory(&OsFs, &self.0, dir)?;
         check_writable(dir).map_err(|source| OpenError::Io { op: "write to", path: dir.clone(), source })?;
         if kind != Some(Kind::DataDirectory) {
             return Ok(());
@@ -35,12 +35,16 @@ impl Found {
 }
 
 /// Refuses a source, a file, and a directory in which the log would replace another program's file. Returns what `dir` is.
-pub(super) fn check_place<F: Fs>(fs: &F, left: &Left<F>, dir: &Path) -> Result<Option<Kind>, RestoreError> {
+pub(super) fn check_target_directory<F: Fs>(
+    fs: &F,
+    left: &RecoveredState<F>,
+    dir: &Path,
+) -> Result<Option<Kind>, RestoreError> {
     let kind = fs.identify(dir).ok().flatten();
     if let Some(kind) = kind.as_ref().filter(|kind| !kind.is_directory()) {
         return Err(kind.refusal("create a data directory at", dir).into());
     }
-    if left.sources.iter().any(|source| resolved(&source.path) == resolved(dir)) {
+    if left.sources.iter().any(|source| canonical_path(&source.path) == canonical_path(dir)) {
         return Err(RestoreError::NotEmpty { dir: dir.into() });
     }
     match raftmap_storage::foreign_file(fs, dir)? {

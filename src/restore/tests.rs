@@ -297,20 +297,20 @@ fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
         .unwrap()
         .restore(&options("127.0.0.1:7001"), AcceptLostWrites)
         .unwrap();
-    assert_eq!((restored.era, restored.index, restored.pairs), (1, LAST + GAP, 40));
+    assert_eq!((restored.era, restored.index, restored.pairs), (1, LAST + INDEX_GAP, 40));
     assert_eq!(files(), before);
     let again =
         look(std::slice::from_ref(&old)).unwrap().restore(&options("127.0.0.1:7001"), AcceptLostWrites);
     assert!(matches!(again, Err(RestoreError::NotEmpty { .. })));
     let both = look(&[old, new.clone()]).map(|found| found.index());
-    assert_eq!(both.unwrap(), LAST + GAP, "the restored cluster continues its source");
+    assert_eq!(both.unwrap(), LAST + INDEX_GAP, "the restored cluster continues its source");
 
     raftmap_storage::forgot::note(&OsFs, &new, "it had acknowledged more").unwrap();
     let second = look(&[new]).unwrap();
     assert_eq!(second.sources()[0].damage.as_deref(), Some("it had acknowledged more"));
     assert_eq!(
         (second.index(), second.0.configuration.era, second.0.configuration.members.len()),
-        (LAST + GAP, 1, 1)
+        (LAST + INDEX_GAP, 1, 1)
     );
     assert_eq!(second.0.map.scan(&all()).unwrap(), maps[&LAST].scan(&all()).unwrap());
 }

@@ -7,13 +7,13 @@ use raftmap_storage::fs::{Fs, LockError};
 use raftmap_storage::os::{OsFile, OsFs, unnamed_file};
 
 #[derive(Clone, Copy)]
-pub(super) struct Unnamed;
+pub(super) struct UnnamedFileFs;
 
 fn unsupported<T>() -> io::Result<T> {
     Err(io::ErrorKind::Unsupported.into())
 }
 
-impl Fs for Unnamed {
+impl Fs for UnnamedFileFs {
     type File = OsFile;
     type Temp = OsFile;
     type Lock = ();

@@ -605,7 +605,7 @@ pub fn encode_request(request: &Request) -> Result<Bytes, WireError> {
 
 /// Decodes a request.
 pub fn decode_request(bytes: &[u8]) -> Result<Request, WireError> {
-    codec::decode_any_spelling(bytes, REQUEST_MAX)
+    codec::decode_non_canonical(bytes, REQUEST_MAX)
         .map_err(|_| WireError::Malformed { what: "request", length: bytes.len() })
 }
 
@@ -618,6 +618,6 @@ pub fn encode_response(response: &Response) -> Result<Bytes, WireError> {
 
 /// Decodes a response.
 pub fn decode_response(bytes: &[u8]) -> Result<Response, WireError> {
-    codec::decode_any_spelling(bytes, RESPONSE_MAX)
+    codec::decode_non_canonical(bytes, RESPONSE_MAX)
         .map_err(|_| WireError::Malformed { what: "response", length: bytes.len() })
 }

@@ -19,7 +19,7 @@ use crate::recover::take_lock;
 /// The subdirectory of the data directory that holds quarantined files.
 pub const DAMAGED: &str = "damaged";
 /// The staging directory of a quarantine in progress.
-pub(crate) const PART: &str = "damaged.part";
+pub(crate) const STAGING_DIR: &str = "damaged.part";
 /// Marks a quarantine in progress: while it exists, the other files must not be opened as a log.
 pub(crate) const MARK: &str = "ASIDE";
 
@@ -30,18 +30,18 @@ pub(crate) const MARK: &str = "ASIDE";
 /// [`OpenError::InUse`] if the directory is open; otherwise see [`OpenError`]. The call may be retried.
 pub fn set_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let _lock = take_lock(fs, dir, Claim::Write)?;
-    go_on(fs, dir)?;
-    let names = ours(fs, dir)?;
+    resume_quarantine(fs, dir)?;
+    let names = list_log_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
-    link_all(fs, dir, &dir.join(PART), &names)?;
+    link_all(fs, dir, &dir.join(STAGING_DIR), &names)?;
     let mark = dir.join(MARK);
     let temp = fs.temp(dir).map_err(OpenError::io("make", &mark))?;
     temp.sync_data().map_err(OpenError::io("sync", &mark))?;
     fs.persist(temp, &mark).map_err(OpenError::io("name", &mark))?;
     fs.sync_dir(dir).map_err(OpenError::io("sync", dir))?;
-    go_on(fs, dir)
+    resume_quarantine(fs, dir)
 }
 
 /// Deletes the quarantined files. The directory may be in use.
@@ -49,21 +49,21 @@ pub fn set_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// # Errors
 /// A file system call failed. The call may be retried.
 pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    clear(fs, &dir.join(DAMAGED))
+    remove_log_files(fs, &dir.join(DAMAGED))
 }
 
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
-pub(crate) fn go_on<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let (part, damaged) = (dir.join(PART), dir.join(DAMAGED));
+pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+    let (part, damaged) = (dir.join(STAGING_DIR), dir.join(DAMAGED));
     // Without staged files, the marker is somebody else's file.
-    if list(fs, dir)?.iter().any(|name| name == MARK) && !ours(fs, &part)?.is_empty() {
-        remove_all(fs, dir, &ours(fs, dir)?)?;
-        clear(fs, &damaged)?;
-        link_all(fs, &part, &damaged, &ours(fs, &part)?)?;
+    if list(fs, dir)?.iter().any(|name| name == MARK) && !list_log_files(fs, &part)?.is_empty() {
+        remove_all(fs, dir, &list_log_files(fs, dir)?)?;
+        remove_log_files(fs, &damaged)?;
+        link_all(fs, &part, &damaged, &list_log_files(fs, &part)?)?;
         remove_all(fs, dir, &[MARK.to_owned()])?;
         tracing::warn!(to = %damaged.display(), "quarantined the files of the log");
     }
-    clear(fs, &part)
+    remove_log_files(fs, &part)
 }
 
 /// Hard-links the files into `to`, durably.
@@ -85,8 +85,8 @@ fn remove_all<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Result<(), OpenErr
 }
 
 /// Removes a log's files from a directory, and then the directory if it had no others.
-fn clear<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
-    let names = ours(fs, dir)?;
+fn remove_log_files<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
+    let names = list_log_files(fs, dir)?;
     if names.is_empty() {
         return Ok(());
     }
@@ -99,7 +99,7 @@ fn list<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
 }
 
 /// The names of the log's files, and of the files that a node keeps beside the log. None if the directory does not exist.
-fn ours<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
+fn list_log_files<F: Fs>(fs: &F, dir: &Path) -> Result<Vec<String>, OpenError> {
     match fs.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
         listed => {

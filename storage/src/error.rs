@@ -39,7 +39,7 @@ impl fmt::Display for Damage {
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     /// Another open store holds the directory, in this process or another.
-    #[error("{} is in use by {}", path.display(), holder(*pid))]
+    #[error("{} is in use by {}", path.display(), describe_holder(*pid))]
     InUse {
         /// The directory.
         path: PathBuf,
@@ -103,7 +103,7 @@ pub enum OpenError {
         what: String,
     },
     /// A file system call failed, or the path is not a data directory. The files may be intact.
-    #[error("cannot {op} {}{}", path.display(), unless_explained(source, "; fix the cause and start again"))]
+    #[error("cannot {op} {}{}", path.display(), advice_unless_explained(source, "; fix the cause and start again"))]
     Io {
         /// The operation that failed.
         op: &'static str,
@@ -120,7 +120,7 @@ impl OpenError {
     }
 
     /// A frame of the segment at `path` is of a later format.
-    pub(crate) fn later_frame(path: &Path) -> Self {
+    pub(crate) fn later_frame_error(path: &Path) -> Self {
         Self::Unsupported { path: path.to_owned(), what: "a record format" }
     }
 
@@ -191,14 +191,14 @@ pub enum ReadError {
     },
     /// The entry's bytes changed on disk after they were synced. The variant also stands for a read that failed for another
     /// cause, such as a lack of memory, and its message then speaks of no damage.
-    #[error("{}", describe(.0))]
+    #[error("{}", describe_read_failure(.0))]
     Damaged(Damage),
 }
 
 /// How [`Damage::what`] begins in a [`ReadError`] whose bytes may be intact. That enum cannot get a variant for it.
 pub(crate) const NOT_READ: &str = "the system refused a read";
 
-fn describe(damage: &Damage) -> String {
+fn describe_read_failure(damage: &Damage) -> String {
     match damage.what.starts_with(NOT_READ) {
         true => format!("{damage}; fix the cause and start again"),
         false => format!("damaged: {damage}; {ADVICE}"),
@@ -208,14 +208,14 @@ fn describe(damage: &Damage) -> String {
 /// The text of an I/O error that has its own advice.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub(crate) struct Explained(pub(crate) String);
+pub(crate) struct ExplainedError(pub(crate) String);
 
 /// `advice`, unless `source` has its own.
-pub(crate) fn unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
-    if source.get_ref().is_some_and(|inner| inner.is::<Explained>()) { "" } else { advice }
+pub(crate) fn advice_unless_explained(source: &io::Error, advice: &'static str) -> &'static str {
+    if source.get_ref().is_some_and(|inner| inner.is::<ExplainedError>()) { "" } else { advice }
 }
 
-fn holder(pid: Option<u32>) -> String {
+fn describe_holder(pid: Option<u32>) -> String {
     const ADVICE: &str = "which may run in another container; stop that process first";
     match pid {
         Some(pid) if pid == std::process::id() => {

@@ -36,13 +36,14 @@ pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenEr
         let is_binary =
             |name: &str| name == boots::FILE_NAME || names::ALL.contains(&name) && name != names::FENCED;
         let mut replaced = listed.iter().filter(|name| is_binary(name)).map(|name| dir.join(name));
-        return Ok(replaced.find(|path| head(fs, path).is_some_and(|head| is_text(&head))));
+        return Ok(replaced.find(|path| read_head(fs, path).is_some_and(|head| is_text(&head))));
     }
-    let mut taken: Vec<&str> = listed.iter().map(String::as_str).filter(|name| is_needed(name)).collect();
+    let mut taken: Vec<&str> =
+        listed.iter().map(String::as_str).filter(|name| is_reserved_name(name)).collect();
     // The list has no directories, and on some file systems `node` is `NODE`.
     let fixed = names::OF_LOG.into_iter().chain(names::ALL).chain([LOCK, aside::MARK]);
     taken.extend(fixed.filter(|name| fs.open(&dir.join(name), false).is_ok()));
-    match head(fs, &dir.join(LOCK)).as_deref().map(Content::of) {
+    match read_head(fs, &dir.join(LOCK)).as_deref().map(Content::of) {
         Some(Content::Padded(_)) => return Ok(None),
         Some(Content::Blank) => taken.retain(|name| *name != LOCK),
         Some(Content::Plain(_) | Content::Other) | None => {}
@@ -87,14 +88,14 @@ fn has_segment(names: &[String]) -> bool {
     names.iter().any(|name| segment::parse_file_name(name).is_some())
 }
 
-fn is_needed(name: &str) -> bool {
+fn is_reserved_name(name: &str) -> bool {
     names::is_of_node(name) || [LOCK, aside::MARK, aside::DAMAGED, aside::PART].contains(&name)
 }
 
 fn is_recognized<F: Fs>(fs: &F, path: &Path) -> bool {
     match path.ends_with(boots::FILE_NAME) {
         true => boots::read(fs, path).is_some(),
-        false => head(fs, path).is_some_and(|head| has_magic(&head)),
+        false => read_head(fs, path).is_some_and(|head| has_magic(&head)),
     }
 }
 
@@ -111,7 +112,7 @@ fn is_text(head: &[u8]) -> bool {
         && head.iter().all(|byte| byte.is_ascii_graphic() || byte.is_ascii_whitespace())
 }
 
-fn head<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {
+fn read_head<F: Fs>(fs: &F, path: &Path) -> Option<Vec<u8>> {
     let file = fs.open(path, false).ok()?;
     let mut bytes = vec![0; file.len().ok()?.min(lock_file::LEN as u64 + 1) as usize];
     read_exact_at(&file, &mut bytes, 0).ok().map(|()| bytes)

@@ -11,13 +11,13 @@ pub(crate) const NAME: &str = "FORGOT";
 /// Most bytes of the reason that are read back.
 const REASON_MAX: u64 = 1_024;
 
-/// Writes the marker with the reason `why`, while the directory is open. If it is lost, peers will report the rollback again.
+/// Writes the marker with the reason `reason`, while the directory is open. If it is lost, peers will report the rollback again.
 ///
 /// # Errors
 /// Any I/O error.
-pub fn note<F: Fs>(fs: &F, dir: &Path, why: &str) -> io::Result<()> {
+pub fn note<F: Fs>(fs: &F, dir: &Path, reason: &str) -> io::Result<()> {
     let temp = fs.temp(dir)?;
-    write_all_at(&temp, why.as_bytes(), 0)?;
+    write_all_at(&temp, reason.as_bytes(), 0)?;
     temp.sync_data()?;
     fs.persist(temp, &dir.join(NAME)).map(|_| ())
 }
@@ -31,16 +31,16 @@ pub fn words<F: Fs>(fs: &F, dir: &Path) -> io::Result<Option<String>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    let mut words = vec![0; file.len()?.min(REASON_MAX) as usize];
-    read_exact_at(&file, &mut words, 0)?;
-    Ok(Some(String::from_utf8_lossy(&words).into_owned()))
+    let mut reason = vec![0; file.len()?.min(REASON_MAX) as usize];
+    read_exact_at(&file, &mut reason, 0)?;
+    Ok(Some(String::from_utf8_lossy(&reason).into_owned()))
 }
 
 /// Rejects a directory that has the marker as damaged.
 pub(crate) fn check<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(NAME);
     match words(fs, dir).map_err(OpenError::io("read", &path))? {
-        Some(words) => Err(OpenError::damaged(&path, 0, words)),
+        Some(reason) => Err(OpenError::damaged(&path, 0, reason)),
         None => Ok(()),
     }
 }

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use crate::lsn::{Lsn, SegmentId};
 use crate::model::{Cut, ModelFs};
 use crate::node_file::Identity;
-use crate::record::{self, Found, Seed};
+use crate::record::{self, ChecksumSeed, Found};
 use crate::recover::{Recovered, open, open_keeping};
 use crate::salvage::salvage;
 use crate::segment::{self, Header};
@@ -36,10 +36,10 @@ pub fn record(data: &[u8]) {
         salt,
         capacity: file.len() as u64,
     };
-    let seed = Seed::new(&header);
+    let seed = ChecksumSeed::new(&header);
     let offset = u64::from(number(12)) % (file.len() as u64 + 1) / 8 * 8;
     check_frame(&seed, file, offset);
-    record::highest_promise(&seed, file, offset);
+    record::highest_durable_lsn(&seed, file, offset);
     // Few inputs have valid checksums, so test again with the checksums fixed.
     let mut sealed = file.to_vec();
     if seal_frame(&seed, &mut sealed, offset) {
@@ -47,13 +47,13 @@ pub fn record(data: &[u8]) {
             panic!("a sealed frame is not valid");
         };
         let witness = frame.durable <= header.id.at(offset);
-        let found = record::highest_promise(&seed, &sealed, offset);
+        let found = record::highest_durable_lsn(&seed, &sealed, offset);
         assert!(found.is_some() || !witness, "a valid frame is no witness");
         check_frame(&seed, &sealed, offset);
     }
 }
 
-fn check_frame(seed: &Seed, file: &[u8], offset: u64) {
+fn check_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) {
     let Found::Valid(frame) = record::read(seed, file, offset) else { return };
     let Ok(said) = frame.record() else { return };
     let mut again = Vec::new();
@@ -63,7 +63,7 @@ fn check_frame(seed: &Seed, file: &[u8], offset: u64) {
 }
 
 /// Turns the bytes at `offset` into a frame with valid checksums. Kind, span, index, term and payload stay unchanged.
-fn seal_frame(seed: &Seed, file: &mut [u8], offset: u64) -> bool {
+fn seal_frame(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
     const HEADER: usize = FRAME_HEADER as usize;
     let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= HEADER) else {
         return false;
@@ -281,7 +281,7 @@ fn put(bytes: &mut [u8], offset: usize, new: &[u8]) {
 
 fn seal_in_place(bytes: &mut [u8], offset: u64) {
     if let Ok(header) = Header::decode(bytes.get(..segment::HEADER_LEN as usize).unwrap_or_default()) {
-        seal_frame(&Seed::new(&header), bytes, offset);
+        seal_frame(&ChecksumSeed::new(&header), bytes, offset);
     }
 }
 

@@ -5,9 +5,9 @@ use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{Explained, OpenError};
+use crate::error::{ExplainedError, OpenError};
 use crate::fs::{File, Fs, read_exact_at};
-use crate::snapshot::{self, Ending};
+use crate::snapshot::{self, TrailerLocation};
 
 /// What a path leads to, or what some bytes are. Displays as the words that follow "it is".
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -62,7 +62,7 @@ pub enum Kind {
 }
 
 /// Bytes of a file's end in which a backup's trailer is looked for, and of its start in which its magic is.
-const NEAR: usize = 4096;
+const END_SEARCH_BYTES: usize = 4096;
 /// Bytes of a file's end in which an intact trailer is looked for: a tape or `dd conv=sync` pads a backup to a whole block.
 const PADDING_MAX: usize = 4 << 20;
 /// The shortest first line that is taken for base64, and not for a word.
@@ -126,7 +126,9 @@ impl Kind {
             _ if has_at(16, b"\xed\xda\x0c\xed") => Self::EtcdSnapshot,
             _ if crate::foreign::has_magic(head) && !is_text(head) => Self::PartOfDirectory,
             // A login banner or a warning went into the same pipe.
-            _ if head.windows(8).take(NEAR).any(|bytes| bytes == snapshot::MAGIC) => Self::AlteredBackup,
+            _ if head.windows(8).take(END_SEARCH_BYTES).any(|bytes| bytes == snapshot::MAGIC) => {
+                Self::AlteredBackup
+            }
             _ if is_base64(head) => Self::Base64,
             _ if is_text(head) => Self::Text,
             _ => Self::Unknown,
@@ -146,17 +148,17 @@ impl Kind {
             let at = length - tail.len() as u64;
             read_exact_at(file, &mut tail, at).map(|()| tail).unwrap_or_default()
         };
-        let ending = match Ending::of(&tail(NEAR), length) {
-            Ending::Absent if head.starts_with(&snapshot::MAGIC) => {
-                Ending::before_padding(&tail(PADDING_MAX), length)
+        let ending = match TrailerLocation::of(&tail(END_SEARCH_BYTES), length) {
+            TrailerLocation::Absent if head.starts_with(&snapshot::MAGIC) => {
+                TrailerLocation::before_padding(&tail(PADDING_MAX), length)
             }
             ending => ending,
         };
         Ok(match (Self::of_head(&head), ending) {
             (Self::Backup, _) if snapshot::is_later(&head) => Self::Backup,
-            (Self::Backup | Self::Text | Self::Unknown, Ending::Moved) => Self::AlteredBackup,
-            (_, Ending::InPlace) => Self::Backup,
-            (kind, Ending::Moved | Ending::Absent) => kind,
+            (Self::Backup | Self::Text | Self::Unknown, TrailerLocation::Moved) => Self::AlteredBackup,
+            (_, TrailerLocation::InPlace) => Self::Backup,
+            (kind, TrailerLocation::Moved | TrailerLocation::Absent) => kind,
         })
     }
 
@@ -194,7 +196,7 @@ impl Kind {
     /// The error for `dir`, which is of this kind and so cannot be used for `op`.
     #[doc(hidden)]
     pub fn refusal(&self, op: &'static str, dir: &Path) -> OpenError {
-        let why = Explained(format!("it is {self}; {}", self.advice()));
+        let why = ExplainedError(format!("it is {self}; {}", self.advice()));
         OpenError::Io { op, path: dir.into(), source: io::Error::new(io::ErrorKind::InvalidInput, why) }
     }
 }

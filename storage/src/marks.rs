@@ -7,7 +7,7 @@
 #[macro_export]
 macro_rules! sometimes {
     ($name:literal) => {
-        $crate::marks::met($name)
+        $crate::marks::record($name)
     };
 }
 
@@ -22,17 +22,17 @@ macro_rules! sometimes {
 #[cfg(feature = "model")]
 thread_local! {
     /// The texts of the `sometimes!` branches that this thread has taken. `None` until it first calls `take`.
-    static MET: std::cell::RefCell<Option<Vec<&'static str>>> = const { std::cell::RefCell::new(None) };
+    static RECORDED: std::cell::RefCell<Option<Vec<&'static str>>> = const { std::cell::RefCell::new(None) };
 }
 
 /// Records that the branch `name` was taken on this thread.
 #[cfg(feature = "model")]
-pub fn met(name: &'static str) {
-    MET.with_borrow_mut(|met| met.iter_mut().for_each(|met| met.push(name)));
+pub fn record(name: &'static str) {
+    RECORDED.with_borrow_mut(|recorded| recorded.iter_mut().for_each(|recorded| recorded.push(name)));
 }
 
 /// Passes every mark recorded since the last call to `each`. The first call starts the recording.
 #[cfg(feature = "model")]
 pub fn take(each: impl FnMut(&'static str)) {
-    MET.with_borrow_mut(|met| met.get_or_insert_default().drain(..).for_each(each));
+    RECORDED.with_borrow_mut(|recorded| recorded.get_or_insert_default().drain(..).for_each(each));
 }

@@ -17,7 +17,7 @@ use std::path::Path;
 
 use crate::error::{OpenError, lacks_descriptors};
 use crate::fs::{File, Fs, read_exact_at, write_all_at};
-use crate::segment::IoFailed;
+use crate::segment::IoFailure;
 use crate::types::{ClusterId, DiskId, NodeId};
 
 pub(crate) const NAME: &str = "NODE";
@@ -103,20 +103,20 @@ impl NodeFile {
 }
 
 /// Publishes the file: sync, rename, directory sync.
-pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), IoFailed> {
+pub(crate) fn write<F: Fs>(fs: &F, dir: &Path, node: &NodeFile) -> Result<(), IoFailure> {
     let path = dir.join(NAME);
-    let temp = fs.temp(dir).map_err(IoFailed::before("make", &path))?;
-    write_all_at(&temp, &node.encode(), 0).map_err(IoFailed::before("write", &path))?;
-    temp.sync_data().map_err(IoFailed::before("sync", &path))?;
-    fs.persist(temp, &path).map_err(IoFailed::one_name("name", &path))?;
-    fs.sync_dir(dir).map_err(IoFailed::naming("sync", dir))
+    let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
+    write_all_at(&temp, &node.encode(), 0).map_err(IoFailure::without_effect("write", &path))?;
+    temp.sync_data().map_err(IoFailure::without_effect("sync", &path))?;
+    fs.persist(temp, &path).map_err(IoFailure::on_single_name("name", &path))?;
+    fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))
 }
 
 /// Upgrades NODE to at least `format`, so that earlier readers refuse the directory. If there is no space or no file descriptor
 /// for that, the next segment or open does it.
-pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId, format: Format) -> Result<(), IoFailed> {
+pub(crate) fn raise<F: Fs>(fs: &F, dir: &Path, disk: DiskId, format: Format) -> Result<(), IoFailure> {
     let version = format as u32;
-    let raised = still_of(fs, dir, disk).and_then(|node| match node.version < version {
+    let raised = read_if_same_disk(fs, dir, disk).and_then(|node| match node.version < version {
         true => write(fs, dir, &NodeFile { version, ..node }),
         false => Ok(()),
     });
@@ -163,12 +163,12 @@ pub(crate) fn read<F: Fs>(fs: &F, dir: &Path) -> Result<NodeFile, OpenError> {
 
 /// Reads NODE and checks that `dir` still has the id `disk`. An operator may have moved the directory from under a running node
 /// and created another at its path, whose files must not be replaced or unlinked.
-pub(crate) fn still_of<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailed> {
-    let failed = IoFailed::before("verify the identity of", dir);
+pub(crate) fn read_if_same_disk<F: Fs>(fs: &F, dir: &Path, disk: DiskId) -> Result<NodeFile, IoFailure> {
+    let failed = IoFailure::without_effect("verify the identity of", dir);
     match read(fs, dir) {
         Ok(node) if node.disk == disk => Ok(node),
         Ok(_) => Err(failed(io::Error::other("another directory was put in its place while in use"))),
-        Err(OpenError::Io { op, path, source }) => Err(IoFailed::before(op, &path)(source)),
+        Err(OpenError::Io { op, path, source }) => Err(IoFailure::without_effect(op, &path)(source)),
         Err(error) => Err(failed(io::Error::other(error))),
     }
 }

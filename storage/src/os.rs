@@ -19,7 +19,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::Arc;
 
-use base::{Base, TempName};
+use base::{BaseDir, TempName};
 use bytes::Bytes;
 pub use dir::{DirFile, OsDir, anchored};
 #[doc(hidden)]
@@ -57,7 +57,7 @@ impl File for OsFile {
     }
 
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-        within_limit(offset)?;
+        check_file_size_limit(offset)?;
         FileExt::write_at(&self.0, buf, offset)
     }
 
@@ -112,7 +112,7 @@ impl File for OsTemp {
 
 /// Rejects a write that starts at or beyond the process's file size limit: it would raise SIGXFSZ, which kills the application.
 /// So does a write within the file's length, and the limit may be lowered at any time: it is read for every write.
-fn within_limit(offset: u64) -> io::Result<()> {
+fn check_file_size_limit(offset: u64) -> io::Result<()> {
     match getrlimit(Resource::Fsize).current {
         Some(limit) if offset >= limit => {
             let what = format!("no file may have more than {limit} bytes here (`ulimit -f`)");
@@ -128,43 +128,43 @@ impl Fs for OsFs {
     type Lock = OsLock;
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
-        Base::CURRENT.create_dir_all(dir)
+        BaseDir::CURRENT.create_dir_all(dir)
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        Base::CURRENT.list(dir)
+        BaseDir::CURRENT.list(dir)
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<OsFile> {
-        Base::CURRENT.open(path, writable)
+        BaseDir::CURRENT.open(path, writable)
     }
 
     fn temp(&self, dir: &Path) -> io::Result<OsTemp> {
-        Base::CURRENT.temp(&anchored(dir))
+        BaseDir::CURRENT.temp(&anchored(dir))
     }
 
     fn persist(&self, temp: OsTemp, to: &Path) -> io::Result<OsFile> {
-        Base::CURRENT.persist(temp, to)
+        BaseDir::CURRENT.persist(temp, to)
     }
 
     fn retire(&self, path: &Path) -> io::Result<OsTemp> {
-        Base::CURRENT.retire(&anchored(path))
+        BaseDir::CURRENT.retire(&anchored(path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        Base::CURRENT.remove(path)
+        BaseDir::CURRENT.remove(path)
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        Base::CURRENT.link(from, &Base::CURRENT, to)
+        BaseDir::CURRENT.link(from, &BaseDir::CURRENT, to)
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        Base::CURRENT.remove_dir(dir)
+        BaseDir::CURRENT.remove_dir(dir)
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        Base::CURRENT.sync_dir(dir)
+        BaseDir::CURRENT.sync_dir(dir)
     }
 
     fn lock(&self, path: &Path) -> Result<OsLock, LockError> {
@@ -172,11 +172,11 @@ impl Fs for OsFs {
     }
 
     fn claim(&self, dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
-        lock::directory(&Base::CURRENT, dir, dir, lock::Request::new(claim, None))
+        lock::directory(&BaseDir::CURRENT, dir, dir, lock::LockRequest::new(claim, None))
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
-        mounts::fleeting(&Base::CURRENT.open_dir(dir).ok()?)
+        mounts::fleeting(&BaseDir::CURRENT.open_dir(dir).ok()?)
     }
 
     fn identify(&self, path: &Path) -> io::Result<Option<Kind>> {
@@ -184,7 +184,7 @@ impl Fs for OsFs {
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        Base::CURRENT.available_space(dir)
+        BaseDir::CURRENT.available_space(dir)
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {

@@ -28,15 +28,15 @@ impl<F: Fs> Quota<F> {
     }
 
     /// Bytes by which files in `dir` may still grow. Quarantined files count too.
-    fn left(&self, dir: &Path) -> io::Result<u64> {
-        let aside = match self.taken(&dir.join(DAMAGED)) {
+    fn bytes_left(&self, dir: &Path) -> io::Result<u64> {
+        let aside = match self.bytes_used(&dir.join(DAMAGED)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => 0,
             taken => taken?,
         };
-        Ok(self.bytes.saturating_sub(self.taken(dir)?).saturating_sub(aside))
+        Ok(self.bytes.saturating_sub(self.bytes_used(dir)?).saturating_sub(aside))
     }
 
-    fn taken(&self, dir: &Path) -> io::Result<u64> {
+    fn bytes_used(&self, dir: &Path) -> io::Result<u64> {
         let mut taken = 0_u64;
         for name in self.inner.list(dir)? {
             match self.inner.open(&dir.join(name), false).and_then(|file| file.len()) {
@@ -50,7 +50,7 @@ impl<F: Fs> Quota<F> {
         Ok(taken)
     }
 
-    fn bound<T>(&self, file: T, path: &Path) -> Bounded<T, F> {
+    fn limit_file<T>(&self, file: T, path: &Path) -> Bounded<T, F> {
         let dir = path.parent().unwrap_or(Path::new(".")).to_owned();
         Bounded { file, fs: self.clone(), dir }
     }
@@ -79,7 +79,7 @@ impl<T: File, F: Fs> File for Bounded<T, F> {
         if end <= length {
             return self.file.write_at(buf, offset);
         }
-        let limit = length.saturating_add(self.fs.left(&self.dir)?);
+        let limit = length.saturating_add(self.fs.bytes_left(&self.dir)?);
         match usize::try_from(limit.saturating_sub(offset)).unwrap_or(usize::MAX).min(buf.len()) {
             0 if !buf.is_empty() => Err(io::ErrorKind::StorageFull.into()),
             fits => self.file.write_at(buf.get(..fits).unwrap_or_default(), offset),
@@ -117,7 +117,7 @@ impl<F: Fs> Fs for Quota<F> {
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        Ok(self.bound(self.inner.open(path, writable)?, path))
+        Ok(self.limit_file(self.inner.open(path, writable)?, path))
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
@@ -125,11 +125,11 @@ impl<F: Fs> Fs for Quota<F> {
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
-        Ok(self.bound(self.inner.persist(temp.file, to)?, to))
+        Ok(self.limit_file(self.inner.persist(temp.file, to)?, to))
     }
 
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
-        Ok(self.bound(self.inner.retire(path)?, path))
+        Ok(self.limit_file(self.inner.retire(path)?, path))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
@@ -165,7 +165,7 @@ impl<F: Fs> Fs for Quota<F> {
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        Ok(self.inner.available_space(dir)?.min(self.left(dir)?))
+        Ok(self.inner.available_space(dir)?.min(self.bytes_left(dir)?))
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {

@@ -100,12 +100,12 @@ pub(crate) fn kind_name(kind: u8) -> &'static str {
 
 /// The per-file prefix of the header checksum (salt and segment id). Computed once per segment, cloned for each frame.
 #[derive(Clone, Debug)]
-pub(crate) struct Seed {
+pub(crate) struct ChecksumSeed {
     segment: SegmentId,
     hasher: crc32fast::Hasher,
 }
 
-impl Seed {
+impl ChecksumSeed {
     pub(crate) fn new(header: &Header) -> Self {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(&header.salt.to_le_bytes());
@@ -122,7 +122,7 @@ impl Seed {
 }
 
 /// Appends `record` to `out`, encoded as the frame at `offset` of the file.
-pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &Seed, offset: u64, out: &mut Vec<u8>) {
+pub(crate) fn encode(record: &Record<'_>, durable: Lsn, seed: &ChecksumSeed, offset: u64, out: &mut Vec<u8>) {
     let start = out.len();
     out.resize(start + HEADER, 0);
     let (position, crc) = encode_payload(record, out);
@@ -221,12 +221,12 @@ pub(crate) enum Found<'a> {
 }
 
 /// Reads the frame at `offset` of `file`, which is a whole segment including its header.
-pub(crate) fn read<'a>(seed: &Seed, file: &'a [u8], offset: u64) -> Found<'a> {
+pub(crate) fn read<'a>(seed: &ChecksumSeed, file: &'a [u8], offset: u64) -> Found<'a> {
     read_frame(seed, usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default(), offset)
 }
 
 /// As [`read`], where `rest` is the available part of the file from `offset` on.
-pub(crate) fn read_frame<'a>(seed: &Seed, rest: &'a [u8], offset: u64) -> Found<'a> {
+pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -> Found<'a> {
     let Some(header) = rest.first_chunk::<HEADER>() else {
         return match rest.iter().all(|&byte| byte == 0) {
             true => Found::Zero,
@@ -261,7 +261,7 @@ pub(crate) fn read_frame<'a>(seed: &Seed, rest: &'a [u8], offset: u64) -> Found<
 
 /// Whether the frame at `offset` has an intact header, and a kind or fields that this release never writes. It is neither torn nor
 /// damaged then. Only for the offset at which a frame must begin: other bytes may pass for a header by chance.
-pub(crate) fn is_later(seed: &Seed, file: &[u8], offset: u64) -> bool {
+pub(crate) fn is_later(seed: &ChecksumSeed, file: &[u8], offset: u64) -> bool {
     let rest = usize::try_from(offset).ok().and_then(|at| file.get(at..)).unwrap_or_default();
     let Some(header) = rest.first_chunk::<HEADER>() else { return false };
     seed.header_crc(offset, &header[..36]) == le32(header, 36)
@@ -299,7 +299,7 @@ struct Fields {
     payload_crc: u32,
 }
 
-fn fields(seed: &Seed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
+fn fields(seed: &ChecksumSeed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
     // Cheap tests first: recovery tries this at every eighth byte.
     if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
@@ -332,18 +332,18 @@ fn le64(bytes: &[u8; HEADER], at: usize) -> u64 {
 /// The highest durable_lsn in any frame header of `file` from `offset` on, and that header's offset. A header alone is a valid
 /// witness: the writer knew what was synced, whether or not the payload reached the disk. A durable_lsn above the header's own
 /// LSN is ignored: such a "header" is payload bytes that match the checksum by chance.
-pub(crate) fn highest_promise(seed: &Seed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
-    let promises = headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
-    promises.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
+pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
+    let is_witness = headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
+    is_witness.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
 }
 
 /// The end of the last frame from `offset` on whose header is intact, as that header claims it.
-pub(crate) fn claimed_end(seed: &Seed, file: &[u8], offset: u64) -> Option<u64> {
+pub(crate) fn claimed_end(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
     headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }
 
 /// Every intact frame header of `file` from `offset` on, with its offset.
-fn headers(seed: &Seed, file: &[u8], offset: u64) -> impl Iterator<Item = (u64, Fields)> {
+fn headers(seed: &ChecksumSeed, file: &[u8], offset: u64) -> impl Iterator<Item = (u64, Fields)> {
     let mut next = offset.next_multiple_of(FRAME_ALIGN) as usize;
     std::iter::from_fn(move || {
         while let Some(header) = file.get(next..).and_then(|rest| rest.first_chunk::<HEADER>()) {
@@ -403,9 +403,9 @@ impl<'a> Frame<'a> {
 }
 
 /// Takes fixed fields off the front of a payload.
-struct Take<'a>(&'a [u8]);
+struct FieldReader<'a>(&'a [u8]);
 
-impl Take<'_> {
+impl FieldReader<'_> {
     fn bytes<const N: usize>(&mut self) -> Option<[u8; N]> {
         let (bytes, rest) = self.0.split_first_chunk::<N>()?;
         self.0 = rest;
@@ -425,7 +425,7 @@ impl Take<'_> {
 }
 
 fn decode_open(last: Position, payload: &[u8]) -> Option<Open> {
-    let mut take = Take(payload);
+    let mut take = FieldReader(payload);
     let previous = Lsn(take.number()?);
     let (vote, has_snapshot) = take.vote()?;
     let hard_state = HardState { term: Term(take.number()?), vote };
@@ -437,20 +437,20 @@ fn decode_open(last: Position, payload: &[u8]) -> Option<Open> {
 }
 
 fn decode_hard_state(term: Term, payload: &[u8]) -> Option<HardState> {
-    let mut take = Take(payload);
+    let mut take = FieldReader(payload);
     let (vote, has_snapshot) = take.vote()?;
     (take.0.is_empty() && !has_snapshot).then_some(HardState { term, vote })
 }
 
 fn decode_snapshot(position: Position, payload: &[u8]) -> Option<SnapshotMark> {
-    let mut take = Take(payload);
+    let mut take = FieldReader(payload);
     let snapshot = SnapshotId { position, length: take.number()?, digest: take.bytes()? };
     let flags = take.number()?;
     (take.0.is_empty() && flags <= 1).then_some(SnapshotMark { snapshot, reset: flags == 1 })
 }
 
 fn decode_seal(payload: &[u8]) -> Option<Record<'static>> {
-    let mut take = Take(payload);
+    let mut take = FieldReader(payload);
     let next = take.number()?;
     take.0.is_empty().then_some(Record::Seal { next: SegmentId(next) })
 }

@@ -34,11 +34,11 @@ use crate::options::Options;
 use crate::sealed::SealedSegment;
 use crate::snapshot::{self, SnapshotError};
 use crate::types::{DiskId, Entry, EntryMeta, HardState, Position, SnapshotId};
-use crate::wal::{Active, Live, Resume, Wal};
+use crate::wal::{ActiveSegment, LiveSegment, ResumeState, Wal};
 use crate::{aside, forgot};
-use repair::Cleared;
+use repair::ObsoleteCleanup;
 pub(crate) use survey::{Survey, survey};
-pub(crate) use walk::{Walked, load, walk};
+pub(crate) use walk::{WalkedLog, load, walk};
 
 /// The state recovered from a data directory.
 #[derive(Debug)]
@@ -110,9 +110,9 @@ fn open_and_keep<F: Fs>(
             "acknowledged writes may be lost in a power cut or a restart: use a directory on a durable disk"
         );
     }
-    aside::go_on(&fs, dir)?;
+    aside::resume_quarantine(&fs, dir)?;
     forgot::check(&fs, dir)?;
-    let fresh = create::make_if_new(&fs, dir, identity, &options)?;
+    let fresh = create::create_if_absent(&fs, dir, identity, &options)?;
     let survey = survey(&fs, dir)?;
     survey.check_identity(identity)?;
     survey.remove_unfinished(&fs)?;
@@ -122,13 +122,13 @@ fn open_and_keep<F: Fs>(
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
 
-    let dropped_tail_bytes = walked.written_behind_end();
+    let dropped_tail_bytes = walked.bytes_after_end();
     repair::apply(&fs, &mut walked, ending)?;
     let cleared = repair::remove_superfluous(&fs, &survey, &walked)?;
     if dropped_tail_bytes > 0 {
         tracing::info!(dir = %dir.display(), "tail of {dropped_tail_bytes} unsynced bytes dropped");
     }
-    let recovered = hand_out(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
+    let recovered = build_recovered(&fs, &survey, &walked, fresh, dropped_tail_bytes)?;
     let kept = std::mem::take(&mut walked.replay.kept);
     if walked.replay.has_spans {
         node_file::raise(&fs, dir, survey.node.disk, Format::Spans)?;
@@ -145,7 +145,7 @@ pub(crate) fn end<F: Fs>(fs: &F, dir: &Path) -> Result<Lsn, OpenError> {
 }
 
 /// Checks that a walked log is intact; the error is the one that [`open`] returns.
-pub(crate) fn check(walked: &Walked) -> Result<(), OpenError> {
+pub(crate) fn check(walked: &WalkedLog) -> Result<(), OpenError> {
     cases::decide(walked).map(|_| ())
 }
 
@@ -203,10 +203,10 @@ impl OpenError {
     }
 }
 
-fn hand_out<F: Fs>(
+fn build_recovered<F: Fs>(
     fs: &F,
     survey: &Survey,
-    walked: &Walked,
+    walked: &WalkedLog,
     fresh: bool,
     dropped_tail_bytes: u64,
 ) -> Result<Recovered, OpenError> {
@@ -237,19 +237,19 @@ fn resume<F: Fs>(
     options: Options,
     keep: Option<u8>,
     survey: &Survey,
-    walked: Walked,
-    cleared: Cleared,
+    walked: WalkedLog,
+    cleared: ObsoleteCleanup,
     lock: F::Lock,
 ) -> Result<Wal<F>, OpenError> {
     let mut live = VecDeque::new();
     for segment in &walked.replay.segments {
         let bytes = survey.segment(segment.id)?.header.capacity;
-        live.push_back(Live { id: segment.id, bytes, before: segment.before });
+        live.push_back(LiveSegment { id: segment.id, bytes, before: segment.before });
     }
-    let Walked { replay, end, durable, tail, .. } = walked;
+    let WalkedLog { replay, end, durable, tail, .. } = walked;
     let found = survey.segment(tail.id)?;
     let table = replay.segments.last().map(|segment| segment.table.clone()).unwrap_or_default();
-    let active = Active {
+    let active = ActiveSegment {
         header: found.header,
         path: found.path.clone(),
         file: fs.open(&found.path, true).map_err(OpenError::io("open", &found.path))?,
@@ -263,8 +263,8 @@ fn resume<F: Fs>(
         survey.segments.range(tail.id.plus(1)..).map(|(&id, later)| (id, later.header.capacity)).collect();
     let (dir, disk) = (survey.dir.clone(), survey.node.disk);
     // The first purge deletes whatever recovery could not.
-    let swept = if cleared == Cleared::Wholly { replay.state.base() } else { Position::ZERO };
-    Ok(Wal::resume(Resume {
+    let swept = if cleared == ObsoleteCleanup::Complete { replay.state.base() } else { Position::ZERO };
+    Ok(Wal::resume(ResumeState {
         fs,
         dir,
         options,

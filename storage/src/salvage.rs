@@ -17,7 +17,7 @@ use crate::fs::{Claim, File, Fs};
 use crate::lsn::{Lsn, SegmentId};
 use crate::media::{self, ReadFailure};
 use crate::node_file::{self, Identity};
-use crate::record::{self, Found, Frame, Record, Seed};
+use crate::record::{self, ChecksumSeed, Found, Frame, Record};
 use crate::recover;
 use crate::segment::{self, HEADER_LEN, Header};
 use crate::snapshot;
@@ -31,7 +31,7 @@ pub struct Salvaged<F: Fs> {
     disk: Option<DiskId>,
     damage: Option<Damage>,
     term: Term,
-    places: BTreeMap<Index, Place>,
+    entries: BTreeMap<Index, KnownEntry>,
     /// The piece that is being read.
     piece: Piece,
     pieces: u64,
@@ -44,7 +44,7 @@ pub struct Salvaged<F: Fs> {
     failure: AssertUnwindSafe<Option<OpenError>>,
     kept: Vec<Entry>,
     /// Caches the segment from which the last entry was read.
-    loaded: Option<(SegmentId, Seed, Vec<u8>)>,
+    loaded: Option<(SegmentId, ChecksumSeed, Vec<u8>)>,
     _lock: F::Lock,
 }
 
@@ -54,7 +54,7 @@ pub struct Piece(u64);
 
 /// A log entry that is known to have been written, even if its frame is now lost or unreadable.
 #[derive(Clone, Copy, Debug)]
-struct Place {
+struct KnownEntry {
     term: Term,
     piece: Piece,
     /// The frame's LSN; `None` if the entry cannot be read.
@@ -81,7 +81,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
     };
     let node = node_file::read(&fs, dir).ok();
     let (identity, disk) = node.map(|node| (node.identity, node.disk)).unzip();
-    let (dir, places) = (dir.to_owned(), BTreeMap::new());
+    let (dir, entries) = (dir.to_owned(), BTreeMap::new());
     let (term, piece, pieces, next, kept, loaded) = (Term(0), Piece(0), 0, Lsn(0), Vec::new(), None);
     let mut log = Salvaged {
         fs,
@@ -90,7 +90,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
         disk,
         damage,
         term,
-        places,
+        entries,
         piece,
         pieces,
         next,
@@ -105,7 +105,7 @@ pub fn salvage<F: Fs>(fs: F, dir: &Path, keep: u8) -> Result<Salvaged<F>, OpenEr
         if let Some((header, bytes)) = load(&log.fs, &log.dir, id)? {
             log.sealed_to.take_if(|next| *next == id);
             log.disk.get_or_insert(header.disk);
-            log.scan(id, &Seed::new(&header), &bytes, end, keep)?;
+            log.scan(id, &ChecksumSeed::new(&header), &bytes, end, keep)?;
         }
     }
     Ok(log)
@@ -124,7 +124,7 @@ impl<F: Fs> Salvaged<F> {
 
     /// The index of every entry known to be in the log, in order, including entries whose frames are lost or unreadable.
     pub fn indexes(&self) -> Vec<Index> {
-        self.places.keys().copied().collect()
+        self.entries.keys().copied().collect()
     }
 
     /// Why the log would not open. A damaged snapshot is detected only when it is read.
@@ -149,13 +149,13 @@ impl<F: Fs> Salvaged<F> {
 
     /// The last entry up to index `limit` that is known to be in the log, even if its frame is lost or unreadable.
     pub fn last(&self, limit: Index) -> Position {
-        let last = self.places.range(..=limit).next_back();
+        let last = self.entries.range(..=limit).next_back();
         last.map_or(Position::ZERO, |(index, place)| Position { index: *index, term: place.term })
     }
 
     /// The term and the piece of the entry at `index`, even if the entry itself cannot be read.
     pub fn place(&self, index: Index) -> Option<(Term, Piece)> {
-        self.places.get(&index).map(|place| (place.term, place.piece))
+        self.entries.get(&index).map(|place| (place.term, place.piece))
     }
 
     /// The entries whose payload begins with the `keep` byte, in order.
@@ -172,11 +172,11 @@ impl<F: Fs> Salvaged<F> {
 
     /// The entry that spans `index`, if it can be read.
     pub fn entry(&mut self, index: Index) -> Option<Entry> {
-        let at = self.places.get(&index)?.at?;
+        let at = self.entries.get(&index)?.at?;
         if self.loaded.as_ref().is_none_or(|(id, ..)| *id != at.segment_id()) {
             let loaded = load(&self.fs, &self.dir, at.segment_id());
             let (header, bytes) = loaded.map_err(|error| *self.failure = Some(error)).ok()??;
-            self.loaded = Some((at.segment_id(), Seed::new(&header), bytes));
+            self.loaded = Some((at.segment_id(), ChecksumSeed::new(&header), bytes));
         }
         let (_, seed, bytes) = self.loaded.as_ref()?;
         match record::read(seed, bytes, at.offset()) {
@@ -191,7 +191,7 @@ impl<F: Fs> Salvaged<F> {
     fn scan(
         &mut self,
         id: SegmentId,
-        seed: &Seed,
+        seed: &ChecksumSeed,
         bytes: &[u8],
         end: Lsn,
         keep: u8,
@@ -199,19 +199,19 @@ impl<F: Fs> Salvaged<F> {
         let mut offset = HEADER_LEN;
         while id.at(offset) < end && offset < bytes.len() as u64 {
             if id.at(offset) == self.next && self.damage.is_some() && record::is_later(seed, bytes, offset) {
-                return Err(OpenError::later_frame(&self.dir.join(segment::file_name(id))));
+                return Err(OpenError::later_frame_error(&self.dir.join(segment::file_name(id))));
             }
             let rest = bytes.get(offset as usize..).unwrap_or_default();
             offset += match record::read(seed, bytes, offset) {
                 Found::Valid(frame) => {
-                    self.follow(id.at(offset), frame.len(), frame.record().ok());
-                    self.take(id.at(offset), &frame, keep);
+                    self.start_piece_after_gap(id.at(offset), frame.len(), frame.record().ok());
+                    self.record_frame(id.at(offset), &frame, keep);
                     frame.len()
                 }
                 // The header is intact, so the entry's position and length are reliable.
                 Found::Bad { kind: Some(4), position: Some(position), .. } => {
                     let len = record::claimed_len(rest) as u64;
-                    self.follow(id.at(offset), len, None);
+                    self.start_piece_after_gap(id.at(offset), len, None);
                     self.put(position, record::claimed_earlier(rest), None);
                     len
                 }
@@ -224,7 +224,7 @@ impl<F: Fs> Salvaged<F> {
     }
 
     /// Starts a new piece if there is a gap before the frame at `at`.
-    fn follow(&mut self, at: Lsn, len: u64, record: Option<Record<'_>>) {
+    fn start_piece_after_gap(&mut self, at: Lsn, len: u64, record: Option<Record<'_>>) {
         let follows = match record {
             Some(Record::Open(open)) => open.previous == self.next,
             _ => at == self.next,
@@ -238,22 +238,22 @@ impl<F: Fs> Salvaged<F> {
         self.next = Lsn(at.0 + len);
     }
 
-    fn take(&mut self, at: Lsn, frame: &Frame<'_>, keep: u8) {
+    fn record_frame(&mut self, at: Lsn, frame: &Frame<'_>, keep: u8) {
         match frame.record() {
             Ok(Record::Open(open)) => {
                 self.term = self.term.max(open.hard_state.term);
-                self.cut(open.last.index);
+                self.truncate(open.last.index);
                 // Two logs that share an entry agree on everything before it (Log Matching), and so do two pieces of one log.
-                if let Some(place) = self.places.get(&open.last.index).filter(|it| it.term == open.last.term)
+                if let Some(place) = self.entries.get(&open.last.index).filter(|it| it.term == open.last.term)
                 {
                     self.piece = place.piece;
                 }
-                open.snapshot.into_iter().for_each(|snapshot| self.know(snapshot.position));
-                self.know(open.last);
+                open.snapshot.into_iter().for_each(|snapshot| self.note_position(snapshot.position));
+                self.note_position(open.last);
                 (self.has_lost_end, self.sealed_to) = (false, None);
             }
             Ok(Record::HardState(hard_state)) => self.term = self.term.max(hard_state.term),
-            Ok(Record::Truncate(to)) => self.cut(to.index),
+            Ok(Record::Truncate(to)) => self.truncate(to.index),
             Ok(Record::Entry { position, earlier, payload, .. }) => {
                 self.put(position, earlier, Some(at));
                 if payload.first() == Some(&keep) {
@@ -262,9 +262,9 @@ impl<F: Fs> Salvaged<F> {
             }
             Ok(Record::Snapshot(mark)) => {
                 if mark.reset {
-                    self.cut(Index(0));
+                    self.truncate(Index(0));
                 }
-                self.know(mark.snapshot.position);
+                self.note_position(mark.snapshot.position);
             }
             Ok(Record::Seal { next }) => self.sealed_to = Some(next),
             Ok(Record::Synced) | Err(_) => {}
@@ -274,27 +274,27 @@ impl<F: Fs> Salvaged<F> {
     /// Records an entry, which replaces all entries from its first index on: the TRUNCATE frame before it may be lost.
     fn put(&mut self, position: Position, earlier: u8, at: Option<Lsn>) {
         let indexes = record::indexes(position, earlier);
-        self.cut(Index(*indexes.start()).prev());
+        self.truncate(Index(*indexes.start()).prev());
         self.term = self.term.max(position.term);
-        let place = Place { term: position.term, piece: self.piece, at };
-        self.places.extend(indexes.map(|index| (Index(index), place)));
+        let place = KnownEntry { term: position.term, piece: self.piece, at };
+        self.entries.extend(indexes.map(|index| (Index(index), place)));
         (self.has_lost_end, self.sealed_to) = (false, None);
     }
 
     /// Records that an entry existed at `position`, even if its frame was not found.
-    fn know(&mut self, position: Position) {
+    fn note_position(&mut self, position: Position) {
         if position != Position::ZERO {
-            let place = Place { term: position.term, piece: self.piece, at: None };
-            let there = self.places.entry(position.index).or_insert(place);
+            let place = KnownEntry { term: position.term, piece: self.piece, at: None };
+            let there = self.entries.entry(position.index).or_insert(place);
             if there.term != position.term {
                 *there = place;
             }
         }
     }
 
-    fn cut(&mut self, last: Index) {
-        if self.places.last_key_value().is_some_and(|(index, _)| *index > last) {
-            self.places.split_off(&last.next());
+    fn truncate(&mut self, last: Index) {
+        if self.entries.last_key_value().is_some_and(|(index, _)| *index > last) {
+            self.entries.split_off(&last.next());
             self.kept.retain(|entry| entry.position.index <= last);
         }
     }
@@ -311,7 +311,7 @@ fn entry(frame: &Frame<'_>) -> Entry {
 /// Loads a segment, with zeros for lost sectors. `None` if its header is lost, and with it the salt that its frames need.
 fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Result<Option<(Header, Vec<u8>)>, OpenError> {
     let path = dir.join(segment::file_name(id));
-    let mut bytes = match fs.open(&path, false).and_then(|file| read_what_is_left(&file)) {
+    let mut bytes = match fs.open(&path, false).and_then(|file| read_with_lost_sectors_zeroed(&file)) {
         Ok(bytes) => bytes,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => match ReadFailure::from(error) {
@@ -329,7 +329,7 @@ fn load<F: Fs>(fs: &F, dir: &Path, id: SegmentId) -> Result<Option<(Header, Vec<
 }
 
 /// The whole file, with zeros for lost sectors; nothing if it is too long for a segment.
-fn read_what_is_left(file: &impl File) -> io::Result<Vec<u8>> {
+fn read_with_lost_sectors_zeroed(file: &impl File) -> io::Result<Vec<u8>> {
     let is_lost = |buf: &mut [u8], at| match media::read(file, buf, at) {
         Ok(()) => Ok(false),
         Err(ReadFailure::Media(_)) => Ok(true),

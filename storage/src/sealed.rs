@@ -12,20 +12,20 @@ use crate::error::{Damage, NOT_READ, ReadError};
 use crate::fs::Mapped;
 use crate::lsn::SegmentId;
 use crate::media::ReadFailure;
-use crate::record::{self, Found, Record, Seed, read_frame};
+use crate::record::{self, ChecksumSeed, Found, Record, read_frame};
 use crate::types::{Entry, Index};
 
 /// Read-ahead for consecutive entries, since each read is a system call.
-const AHEAD: usize = 64 * 1024;
+const READ_AHEAD_BYTES: usize = 64 * 1024;
 
 /// The offset of the entry at each index in one segment. Entries that a later frame of the same segment truncated are not included.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Table {
+pub(crate) struct OffsetTable {
     first: Index,
     offsets: Vec<u32>,
 }
 
-impl Table {
+impl OffsetTable {
     /// Records the next entry's offset.
     pub(crate) fn push(&mut self, indexes: RangeInclusive<u64>, offset: u64) {
         if self.offsets.is_empty() {
@@ -69,8 +69,8 @@ impl Table {
 pub struct SealedSegment {
     path: PathBuf,
     id: SegmentId,
-    seed: Seed,
-    table: Table,
+    seed: ChecksumSeed,
+    table: OffsetTable,
     /// No slice of it may outlive `self`: entries are copied out.
     file: Arc<dyn Mapped>,
     /// Declared after `file`, and so dropped after it.
@@ -82,7 +82,13 @@ impl std::panic::UnwindSafe for SealedSegment {}
 impl std::panic::RefUnwindSafe for SealedSegment {}
 
 impl SealedSegment {
-    pub(crate) fn new(path: PathBuf, id: SegmentId, seed: Seed, table: Table, file: Arc<dyn Mapped>) -> Self {
+    pub(crate) fn new(
+        path: PathBuf,
+        id: SegmentId,
+        seed: ChecksumSeed,
+        table: OffsetTable,
+        file: Arc<dyn Mapped>,
+    ) -> Self {
         Self { path, id, seed, table, file, mapping: Arc::new(()) }
     }
 
@@ -133,7 +139,7 @@ impl SealedSegment {
     /// # Errors
     /// [`ReadError::Absent`] if the segment does not hold the entry, [`ReadError::Damaged`] if it is corrupt or unreadable.
     pub fn entry(&self, index: Index) -> Result<Entry, ReadError> {
-        self.checked(index, |offset| self.frame(offset))
+        self.verified_entry(index, |offset| self.frame(offset))
     }
 
     /// As [`SealedSegment::entry`] for each entry in the range, with fewer reads.
@@ -146,13 +152,13 @@ impl SealedSegment {
         let is_last_of_entry =
             move |index: &u64| *index == last || !self.table.continues_after(Index(*index));
         (indexes.start().0..=last).filter(is_last_of_entry).map(move |index| {
-            self.checked(Index(index), |offset| {
+            self.verified_entry(Index(index), |offset| {
                 // If read-ahead fails, read frame by frame: a bad sector must not fail earlier entries, or be retried for each.
                 let Ok(bytes) = &ahead else { return self.frame(offset) };
                 if let Some(frame) = offset.checked_sub(start).and_then(|at| whole_frame(bytes, at)) {
                     return Ok(frame);
                 }
-                (start, ahead) = (offset, self.file.read(offset, AHEAD));
+                (start, ahead) = (offset, self.file.read(offset, READ_AHEAD_BYTES));
                 let frame = ahead.as_ref().ok().and_then(|bytes| whole_frame(bytes, 0));
                 frame.map_or_else(|| self.frame(offset), Ok)
             })
@@ -160,7 +166,7 @@ impl SealedSegment {
     }
 
     /// Verifies and decodes entry `index` from the bytes that `frame_at` returns for its offset.
-    fn checked(
+    fn verified_entry(
         &self,
         index: Index,
         frame_at: impl FnOnce(usize) -> io::Result<Bytes>,

@@ -25,7 +25,7 @@ use crate::fs::{File, Fs, write_all_at};
 use crate::lsn::SegmentId;
 use crate::record;
 use crate::types::{DiskId, frame_len};
-use crate::wal::Pace;
+use crate::wal::ChoreProgress;
 
 /// The format this code writes and reads.
 pub(crate) const VERSION: u32 = 1;
@@ -149,7 +149,7 @@ pub(crate) fn capacity_for(payload_max: u32) -> u64 {
 
 /// A failed file system call, with its operation and path.
 #[derive(Debug)]
-pub(crate) struct IoFailed {
+pub(crate) struct IoFailure {
     pub(crate) op: &'static str,
     pub(crate) path: PathBuf,
     pub(crate) source: io::Error,
@@ -157,19 +157,19 @@ pub(crate) struct IoFailed {
     pub(crate) directory_unknown: bool,
 }
 
-impl IoFailed {
+impl IoFailure {
     /// A failure that left the directory unchanged: of a read, or on a temporary file.
-    pub(crate) fn before(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn without_effect(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), source, directory_unknown: false }
     }
 
     /// A failure while directory entries were changing.
-    pub(crate) fn naming(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn on_directory_change(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), source, directory_unknown: true }
     }
 
     /// A failed change of a single name. If the cause is lack of space, nothing has changed.
-    pub(crate) fn one_name(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
+    pub(crate) fn on_single_name(op: &'static str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| Self { op, path: path.to_owned(), directory_unknown: !is_no_space(&source), source }
     }
 
@@ -179,8 +179,8 @@ impl IoFailed {
     }
 }
 
-impl From<IoFailed> for OpenError {
-    fn from(IoFailed { op, path, source, .. }: IoFailed) -> Self {
+impl From<IoFailure> for OpenError {
+    fn from(IoFailure { op, path, source, .. }: IoFailure) -> Self {
         Self::io(op, &path)(source)
     }
 }
@@ -191,16 +191,16 @@ pub(crate) fn make<F: Fs>(
     dir: &Path,
     header: &Header,
     frames: &[u8],
-    pace: &Pace,
-) -> Result<F::File, IoFailed> {
+    progress: &ChoreProgress,
+) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
-    let temp = fs.temp(dir).map_err(IoFailed::before("make", &path))?;
+    let temp = fs.temp(dir).map_err(IoFailure::without_effect("make", &path))?;
     let mut head = vec![0; HEADER_LEN as usize];
     head[..FIELDS_LEN].copy_from_slice(&header.encode());
     head.extend_from_slice(frames);
-    write_all_at(&temp, &head, 0).map_err(IoFailed::before("write", &path))?;
-    fill_zeros(&temp, head.len() as u64..header.capacity, Some(pace))
-        .map_err(IoFailed::before("write", &path))?;
+    write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
+    fill_zeros(&temp, head.len() as u64..header.capacity, Some(progress))
+        .map_err(IoFailure::without_effect("write", &path))?;
     publish(fs, dir, temp, &path)
 }
 
@@ -211,22 +211,22 @@ pub(crate) fn recycle<F: Fs>(
     dir: &Path,
     header: &Header,
     temp: F::Temp,
-) -> Result<F::File, IoFailed> {
+) -> Result<F::File, IoFailure> {
     let path = dir.join(file_name(header.id));
     // The block after the header is cleared too: a spare has zeros where OPEN belongs.
     let mut head = vec![0; 2 * HEADER_LEN as usize];
     head[..FIELDS_LEN].copy_from_slice(&header.encode());
-    write_all_at(&temp, &head, 0).map_err(IoFailed::before("write", &path))?;
+    write_all_at(&temp, &head, 0).map_err(IoFailure::without_effect("write", &path))?;
     write_all_at(&temp, &RECYCLED, header.capacity - RECYCLED.len() as u64)
-        .map_err(IoFailed::before("write", &path))?;
+        .map_err(IoFailure::without_effect("write", &path))?;
     publish(fs, dir, temp, &path)
 }
 
 /// Gives a segment its name once its content is durable.
-fn publish<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailed> {
-    temp.sync_data().map_err(IoFailed::before("sync", path))?;
-    let file = fs.persist(temp, path).map_err(IoFailed::one_name("name", path))?;
-    fs.sync_dir(dir).map_err(IoFailed::naming("sync", dir))?;
+fn publish<F: Fs>(fs: &F, dir: &Path, temp: F::Temp, path: &Path) -> Result<F::File, IoFailure> {
+    temp.sync_data().map_err(IoFailure::without_effect("sync", path))?;
+    let file = fs.persist(temp, path).map_err(IoFailure::on_single_name("name", path))?;
+    fs.sync_dir(dir).map_err(IoFailure::on_directory_change("sync", dir))?;
     Ok(file)
 }
 
@@ -237,8 +237,12 @@ pub(crate) fn salt<F: Fs>(fs: &F) -> io::Result<u64> {
 }
 
 /// Writes real zeros over `range`: a hole, or blocks that are merely reserved, would cost a journal commit when the log syncs
-/// them later. With a `pace`, the zeros are synced in steps.
-pub(crate) fn fill_zeros(file: &impl File, range: Range<u64>, pace: Option<&Pace>) -> io::Result<()> {
+/// them later. With a `progress`, the zeros are synced in steps.
+pub(crate) fn fill_zeros(
+    file: &impl File,
+    range: Range<u64>,
+    progress: Option<&ChoreProgress>,
+) -> io::Result<()> {
     let Range { start: mut from, end: to } = range;
     let zeros = vec![0; ZEROS_STEP.min(to.saturating_sub(from) as usize)];
     let mut unsynced = 0;
@@ -246,12 +250,12 @@ pub(crate) fn fill_zeros(file: &impl File, range: Range<u64>, pace: Option<&Pace
         let step = zeros.len().min((to - from) as usize);
         write_all_at(file, &zeros[..step], from)?;
         (from, unsynced) = (from + step as u64, unsynced + step);
-        if let Some(pace) = pace
+        if let Some(progress) = progress
             && from < to
-            && unsynced >= pace.bytes()
+            && unsynced >= progress.bytes()
         {
             file.sync_data()?;
-            pace.got_on();
+            progress.record_step();
             unsynced = 0;
         }
     }
@@ -307,8 +311,9 @@ mod tests {
     fn a_large_segment_is_synced_as_it_is_filled() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
-        let header = Header { capacity: 3 * Pace::default().bytes() as u64 + HEADER_LEN, ..header() };
-        let file = make(&fs, dir, &header, &[], &Pace::default()).unwrap();
+        let header =
+            Header { capacity: 3 * ChoreProgress::default().bytes() as u64 + HEADER_LEN, ..header() };
+        let file = make(&fs, dir, &header, &[], &ChoreProgress::default()).unwrap();
         assert_eq!((file.len().unwrap(), fs.count(Op::SyncData)), (header.capacity, 3));
     }
 

@@ -126,7 +126,7 @@ pub fn verify_with_tables<F: Fs>(
         last: state.last,
         hard_state: state.hard_state,
         snapshot: state.snapshot,
-        tail_bytes: walked.written_behind_end(),
+        tail_bytes: walked.bytes_after_end(),
     })
 }
 

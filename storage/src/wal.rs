@@ -28,8 +28,8 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 pub use chore::{Chore, ChoreDone};
-pub(crate) use latch::Latch;
-pub(crate) use pace::Pace;
+pub(crate) use latch::FailureLatch;
+pub(crate) use pace::ChoreProgress;
 pub use reclaim::{Reclaim, Reclaimed};
 pub use stats::{Counters, Stats};
 
@@ -38,22 +38,22 @@ use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, Format};
 use crate::options::{Options, PAYLOAD_MAX};
-use crate::record::Seed;
-use crate::sealed::{SealedSegment, Table};
-use crate::segment::{self, HEADER_LEN, Header, IoFailed};
+use crate::record::ChecksumSeed;
+use crate::sealed::{OffsetTable, SealedSegment};
+use crate::segment::{self, HEADER_LEN, Header, IoFailure};
 use crate::snapshot::SnapshotError;
 use crate::state::LogState;
 use crate::types::{Batch, DiskId, Entry, Index, Position};
 use growth::Growth;
 use queue::Queue;
 use reclaim::Reclaiming;
-use recycle::Pool;
+use recycle::RecyclePool;
 use write::Write;
 
 /// A disk with room for this many more segments is not nearly full: no node accepts more than that before it writes.
-const PLENTY: u64 = 8;
+const ROOMY_SEGMENTS: u64 = 8;
 /// Bytes reserved for hard states and no-ops once the log accepts no other entries: enough for a few dozen elections.
-const FOR_VOTES: u64 = 4096;
+const VOTE_RESERVE_BYTES: u64 = 4096;
 
 /// A write-ahead log, open for writing. Dropping it releases the directory at once and without flushing, as a kill would. For a
 /// clean shutdown, call [`Wal::idle`] first.
@@ -71,16 +71,16 @@ pub struct Wal<F: Fs> {
     /// The newest format that an entry has required in this segment. Each segment checks NODE again, in case an upgrade failed.
     format: Format,
     disk: DiskId,
-    latch: Latch,
-    active: Active<F>,
+    latch: FailureLatch,
+    active: ActiveSegment<F>,
     /// The segments that recovery would replay, oldest first, the active one last.
-    live: VecDeque<Live>,
+    live: VecDeque<LiveSegment>,
     /// Preallocated segments, with consecutive ids that follow the active segment's.
     spares: VecDeque<Spare<F>>,
     /// Spares that an earlier run left or this one gave up, with their sizes. Each is unlinked, or recreated before it is used.
     stale: Vec<(SegmentId, u64)>,
     /// Purged segments that are kept for reuse.
-    pool: Pool<F>,
+    pool: RecyclePool<F>,
     queue: Queue,
     /// The state after the last frame that left the queue.
     written: LogState,
@@ -94,10 +94,10 @@ pub struct Wal<F: Fs> {
     unsynced_witness: bool,
     /// Reused for every write. Belongs to the unfinished one, if there is one.
     buffer: Vec<u8>,
-    chore_out: Option<chore::Kind>,
-    pace: Arc<Pace>,
+    running_chore: Option<chore::Kind>,
+    progress: Arc<ChoreProgress>,
     /// The number of chore steps that [`Wal::chore_got_on`] has reported.
-    steps_told: u64,
+    steps_reported: u64,
     no_space: NoSpace,
     /// Free bytes on the disk after the last spare was created, kept segments counted as free; 0 before the first.
     free: u64,
@@ -113,14 +113,14 @@ pub struct Wal<F: Fs> {
 }
 
 /// The segment being written.
-pub(crate) struct Active<F: Fs> {
+pub(crate) struct ActiveSegment<F: Fs> {
     pub(crate) header: Header,
     pub(crate) path: PathBuf,
     pub(crate) file: F::File,
-    pub(crate) seed: Seed,
+    pub(crate) seed: ChecksumSeed,
     /// The offset of the next frame.
     pub(crate) offset: u64,
-    pub(crate) table: Table,
+    pub(crate) table: OffsetTable,
     /// Bytes of the largest frame written since the segment became active.
     pub(crate) largest: u64,
     /// The segment has a SNAPSHOT record, so rotating early lets the segments before it be purged.
@@ -129,14 +129,14 @@ pub(crate) struct Active<F: Fs> {
 
 /// What purging needs to know of a segment.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Live {
+pub(crate) struct LiveSegment {
     pub(crate) id: SegmentId,
     pub(crate) bytes: u64,
     /// The log's last index at the start of the segment.
     pub(crate) before: Index,
 }
 
-impl Live {
+impl LiveSegment {
     fn open(&self) -> Lsn {
         self.id.at(HEADER_LEN)
     }
@@ -172,11 +172,11 @@ impl<F: Fs> DirGuard<F> {
     /// # Errors
     /// The directory was replaced, or its identity cannot be read.
     pub fn check(&self) -> io::Result<()> {
-        self.recognize().map_err(|failed| failed.source)
+        self.check_same_directory().map_err(|failed| failed.source)
     }
 
-    pub(crate) fn recognize(&self) -> Result<(), IoFailed> {
-        node_file::still_of(&self.fs, &self.dir, self.disk).map(|_| ())
+    pub(crate) fn check_same_directory(&self) -> Result<(), IoFailure> {
+        node_file::read_if_same_disk(&self.fs, &self.dir, self.disk).map(|_| ())
     }
 
     /// Upgrades the directory to at least `format` now, as [`Wal::require_formats`] does before an entry.
@@ -185,11 +185,11 @@ impl<F: Fs> DirGuard<F> {
     /// The disk has failed, or the directory was replaced.
     pub fn require(&self, format: Format) -> Result<(), SnapshotError> {
         node_file::raise(&self.fs, &self.dir, self.disk, format)
-            .map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io { op, path, source })
+            .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
     /// As `recognize`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
-    pub(crate) fn raise(&self) -> Result<(), IoFailed> {
+    pub(crate) fn raise(&self) -> Result<(), IoFailure> {
         node_file::raise(&self.fs, &self.dir, self.disk, Format::Configurations)
     }
 }
@@ -217,14 +217,14 @@ pub struct Synced {
 }
 
 /// The state that recovery passes to the writer.
-pub(crate) struct Resume<F: Fs> {
+pub(crate) struct ResumeState<F: Fs> {
     pub(crate) fs: F,
     pub(crate) dir: PathBuf,
     pub(crate) options: Options,
     pub(crate) keep: Option<u8>,
     pub(crate) disk: DiskId,
-    pub(crate) active: Active<F>,
-    pub(crate) live: VecDeque<Live>,
+    pub(crate) active: ActiveSegment<F>,
+    pub(crate) live: VecDeque<LiveSegment>,
     pub(crate) stale: Vec<(SegmentId, u64)>,
     pub(crate) state: LogState,
     pub(crate) durable: Lsn,
@@ -233,7 +233,7 @@ pub(crate) struct Resume<F: Fs> {
 }
 
 impl<F: Fs> Wal<F> {
-    pub(crate) fn resume(from: Resume<F>) -> Self {
+    pub(crate) fn resume(from: ResumeState<F>) -> Self {
         Self {
             fs: from.fs,
             dir: from.dir,
@@ -244,12 +244,12 @@ impl<F: Fs> Wal<F> {
             announced_by: |_| Format::First,
             format: Format::First,
             disk: from.disk,
-            latch: Latch::default(),
+            latch: FailureLatch::default(),
             active: from.active,
             live: from.live,
             spares: VecDeque::new(),
             stale: from.stale,
-            pool: Pool::new(),
+            pool: RecyclePool::new(),
             queue: Queue::new(from.state),
             written: from.state,
             settled: from.state,
@@ -257,9 +257,9 @@ impl<F: Fs> Wal<F> {
             durable: from.durable,
             unsynced_witness: false,
             buffer: Vec::new(),
-            chore_out: None,
-            pace: Arc::default(),
-            steps_told: 0,
+            running_chore: None,
+            progress: Arc::default(),
+            steps_reported: 0,
             no_space: NoSpace::Fine,
             free: 0,
             purge_waits: false,
@@ -282,7 +282,7 @@ impl<F: Fs> Wal<F> {
         if format > self.format {
             self.format = format;
             node_file::raise(&self.fs, &self.dir, self.disk, format)
-                .map_err(|IoFailed { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
+                .map_err(|IoFailure { op, path, source, .. }| self.latch.fail(op, &path, 0, source))?;
         }
         Ok(())
     }
@@ -345,9 +345,9 @@ impl<F: Fs> Wal<F> {
     pub fn places(&self) -> Option<u64> {
         // Only the last segment counts. Any other may be sealed early, for a frame that does not fit or after a snapshot.
         let last = self.spares.back().map(|spare| spare.header.capacity - segment::CAPACITY_MIN);
-        let is_nearly_full = self.free / self.options.segment_bytes < PLENTY;
+        let is_nearly_full = self.free / self.options.segment_bytes < ROOMY_SEGMENTS;
         (is_nearly_full || self.growth.is_some())
-            .then(|| last.unwrap_or(self.room()).saturating_sub(FOR_VOTES))
+            .then(|| last.unwrap_or(self.room()).saturating_sub(VOTE_RESERVE_BYTES))
     }
 
     /// Whether an entry may wait for the next segment: that is ready, or the disk is not known to lack the space for it.
@@ -364,8 +364,8 @@ impl<F: Fs> Wal<F> {
     /// Whether the running chore has made progress since the last call. While the log waits for a spare to be created, this shows
     /// that the disk still works.
     pub fn chore_got_on(&mut self) -> bool {
-        let steps = self.pace.steps();
-        std::mem::replace(&mut self.steps_told, steps) != steps
+        let steps = self.progress.steps();
+        std::mem::replace(&mut self.steps_reported, steps) != steps
     }
 
     /// Bytes of frames that still fit into the active segment, the queue not subtracted.

@@ -81,9 +81,9 @@ impl Explorer {
 
     /// Opens what a crash has left, and checks it. Returns the states of the disk during the open.
     async fn recover(&self, disk: &ModelFs, keys: &[String]) -> Checked<Vec<(u64, ModelFs)>> {
-        disk.keep_photos();
+        disk.record_states();
         let node = self.open(disk).await?;
-        let (photos, map) = (disk.take_photos(), node.with_deadline(DEADLINE));
+        let (photos, map) = (disk.take_recorded_states(), node.with_deadline(DEADLINE));
         ensure(node.node_status().await?.sessions == 0, "a dead run's session is left")?;
         ensure(map.members().await?.level == 2, "the map has no transactions yet")?;
         for key in keys {
@@ -124,9 +124,9 @@ impl Explorer {
         let test = std::thread::current().name().unwrap().to_owned();
         // Shown with every failure, also with that of a wait.
         println!("replay with: {all}RAFTMAP_SEED={} cargo test --test embedding {test}", self.seed);
-        disk.keep_photos();
+        disk.record_states();
         let acked = self.run(&disk, "explored", true).await;
-        let photos = disk.take_photos();
+        let photos = disk.take_recorded_states();
         for (at, (call, photo)) in photos.iter().enumerate() {
             let until = photos.get(at + 1).map_or(u64::MAX, |(next, _)| *next);
             let keys = earlier.iter().chain(acked.iter().filter(|(calls, _)| *calls < until));

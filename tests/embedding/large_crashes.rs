@@ -71,10 +71,10 @@ async fn a_map_that_writes_merges_and_unlinks_tables_survives_a_crash_at_any_cal
     let seed = std::env::var("RAFTMAP_SEED").map_or(1, |seed| seed.parse().unwrap());
     let is_exhaustive = std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some();
     let (disk, mut random, mut seen) = (ModelFs::new(seed), Random::new(seed), HashSet::new());
-    disk.keep_photos();
+    disk.record_states();
     disk.keep_trace();
     let states = run(&disk, &mut random).await;
-    let photos = disk.take_photos();
+    let photos = disk.take_recorded_states();
     let [written, unlinked] = [Op::Persist, Op::Remove].map(|op| calls_on_tables(&disk, op));
 
     for (at, (call, photo)) in photos.iter().enumerate() {

@@ -33,12 +33,12 @@ async fn a_single_node_supports_transactions_after_a_kill_at_any_disk_call_of_it
         Node::start_on(disk.clone(), config).await.unwrap()
     };
     let disk = ModelFs::new(1);
-    disk.keep_photos();
+    disk.record_states();
     let first = start(&disk).await;
     assert_eq!(level(&first).await, 2);
     first.crash();
     // The log's entries are the last to be written.
-    for (call, photo) in disk.take_photos().into_iter().rev().take(20) {
+    for (call, photo) in disk.take_recorded_states().into_iter().rev().take(20) {
         let node = start(&photo.kill()).await;
         // Less than the minute after which any upgrade is final.
         let added = node.with_deadline(DEADLINE / 2).add("runs", 1).await;

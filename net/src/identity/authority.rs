@@ -12,7 +12,8 @@ use super::files::{self, PRIVATE, PUBLIC};
 use super::name::{self, ClusterId, Name, Role, Signer};
 use super::rights::{self, Rights};
 use super::{
-    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed, unfit,
+    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed,
+    unusable_file_error,
 };
 
 /// Creates the CA of a new cluster in `dir`: `ca.pem`, which every member gets, and `ca-key.pem`, which stays in `dir`.
@@ -38,11 +39,11 @@ pub fn issue_node(cluster_dir: &Path, id: u64, out: &Path) -> Result<(), Identit
 /// # Errors
 /// [`IdentityError::ClientName`] if the name is invalid; otherwise as [`issue_node`].
 pub fn issue_client(cluster_dir: &Path, name: &str, out: &Path) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?.issue_to(&Role::Client(plain(name)?.into()), out)
+    Authority::load(cluster_dir)?.issue_to(&Role::Client(check_unrestricted_name(name)?.into()), out)
 }
 
 /// Checks a client's name, which must not bring rights of its own.
-fn plain(name: &str) -> Result<&str, IdentityError> {
+fn check_unrestricted_name(name: &str) -> Result<&str, IdentityError> {
     if name::is_client_name(name) { Ok(name) } else { Err(IdentityError::ClientName { name: name.into() }) }
 }
 
@@ -56,7 +57,8 @@ pub fn issue_restricted_client(
     rights: &Rights,
     out: &Path,
 ) -> Result<(), IdentityError> {
-    Authority::load(cluster_dir)?.issue_to(&Role::Client(format!("{}?{rights}", plain(name)?)), out)
+    Authority::load(cluster_dir)?
+        .issue_to(&Role::Client(format!("{}?{rights}", check_unrestricted_name(name)?)), out)
 }
 
 /// A cluster's certificate authority (CA), with its private key.
@@ -97,7 +99,7 @@ impl Authority {
     }
 
     fn with_key(cluster: ClusterId, key: KeyPair) -> Result<Self, IdentityError> {
-        let params = signing(common_name(&format!("{}{cluster}", name::AUTHORITY)));
+        let params = authority_params(common_name(&format!("{}{cluster}", name::AUTHORITY)));
         let certificate = params.self_signed(&key)?;
         Ok(Authority {
             cluster,
@@ -114,7 +116,7 @@ impl Authority {
         // A separate id distinguishes the new CA from the previous one.
         let id = name::cluster_of(&key.subject_public_key_info());
         name.push(DnType::OrganizationalUnitName, format!("authority {id}"));
-        Ok((signing(name).signed_by(&key, &self.issuer)?, key))
+        Ok((authority_params(name).signed_by(&key, &self.issuer)?, key))
     }
 
     /// Reads `ca.pem` and `ca-key.pem` from `dir`.
@@ -127,7 +129,7 @@ impl Authority {
         let key = KeyPair::from_pem(&key).map_err(|why| {
             if ["BEGIN EC PRIVATE KEY", "BEGIN RSA PRIVATE KEY"].iter().any(|label| key.contains(label)) {
                 let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
-                return unfit(&key_path, "private key", why.into());
+                return unusable_file_error(&key_path, "private key", why.into());
             }
             malformed(&key_path, "private key", why.to_string())
         })?;
@@ -150,10 +152,10 @@ impl Authority {
     /// [`IdentityError::Exists`] if `dir` already holds a CA, [`IdentityError::Io`] if it cannot be written.
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
         files::make_dir(dir)?;
-        files::refuse_existing(dir, &[CA_FILE, CA_KEY_FILE])?;
+        files::ensure_absent(dir, &[CA_FILE, CA_KEY_FILE])?;
         files::write_new(&dir.join(CA_KEY_FILE), PRIVATE, &self.issuer.key().serialize_pem())?;
         files::write_new(&dir.join(CA_FILE), PUBLIC, &self.trusted_pem)?;
-        files::sync_names(dir)
+        files::sync_dir_and_parent(dir)
     }
 
     /// The cluster that this CA issues certificates for.
@@ -193,11 +195,11 @@ impl Authority {
     pub fn issue_for_to(&self, cluster: ClusterId, role: &Role, out: &Path) -> Result<(), IdentityError> {
         let (certificate, key) = self.sign(cluster, role)?;
         files::make_dir(out)?;
-        files::refuse_existing(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
+        files::ensure_absent(out, &[CERT_FILE, KEY_FILE, CA_FILE])?;
         files::write_new(&out.join(KEY_FILE), PRIVATE, &key.serialize_pem())?;
         files::write_new(&out.join(CERT_FILE), PUBLIC, &certificate.pem())?;
         files::write_new(&out.join(CA_FILE), PUBLIC, &self.trusted_pem)?;
-        files::sync_names(out)
+        files::sync_dir_and_parent(out)
     }
 
     fn sign(&self, cluster: ClusterId, role: &Role) -> Result<(rcgen::Certificate, KeyPair), IdentityError> {
@@ -236,7 +238,7 @@ impl Authority {
 }
 
 /// The parameters and key usages of a CA certificate.
-fn signing(name: DistinguishedName) -> CertificateParams {
+fn authority_params(name: DistinguishedName) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = name;
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));

@@ -13,13 +13,13 @@ use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use super::files::{self, io, own_user};
+use super::files::{self, current_uid, io};
 use super::{Authority, Identity, IdentityError, Role};
 
 const DIR_MODE: u32 = 0o700;
 const AUTHORITY: &str = "authority";
 /// The name of the identity's directory when it is stored next to the data directory.
-const BESIDE: &str = "dev-identity";
+const BESIDE_DATA_NAME: &str = "dev-identity";
 /// Where a directory is filled before its rename. It is deleted unseen, so its name is none that a user would choose.
 const STAGING: &str = ".raftmap-new";
 
@@ -50,13 +50,13 @@ pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, Identit
         Ok(dir) => return dev_identity_in(&dir, role),
         Err(homeless) => homeless,
     };
-    if set("RAFTMAP_DEV_DIR").is_some() {
+    if path_from_env("RAFTMAP_DEV_DIR").is_some() {
         return Err(homeless);
     }
     let data = std::path::absolute(data).map_err(|source| io("find", data, source))?;
-    let ours = |dir: &PathBuf| files::make_dir(dir).and_then(|()| check_dir(dir, own_user())).is_ok();
-    let beside = data.parent().map(|parent| parent.join(BESIDE)).filter(ours);
-    let dir = beside.unwrap_or_else(|| data.join(BESIDE));
+    let ours = |dir: &PathBuf| files::make_dir(dir).and_then(|()| check_dir(dir, current_uid())).is_ok();
+    let beside = data.parent().map(|parent| parent.join(BESIDE_DATA_NAME)).filter(ours);
+    let dir = beside.unwrap_or_else(|| data.join(BESIDE_DATA_NAME));
     files::make_dir(&dir)?;
     tracing::warn!(
         dir = %dir.display(),
@@ -66,8 +66,8 @@ pub fn dev_identity_beside(data: &Path, role: &Role) -> Result<Identity, Identit
 }
 
 pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
-    check_dir(dir, own_user())?;
-    read_or_make(dir, role).map_err(|error| match error {
+    check_dir(dir, current_uid())?;
+    load_or_create(dir, role).map_err(|error| match error {
         IdentityError::Malformed { path, what, why } => {
             let why = format!("{why}; a development identity is recreated when {} is removed", dir.display());
             IdentityError::Malformed { path, what, why }
@@ -76,9 +76,9 @@ pub(super) fn dev_identity_in(dir: &Path, role: &Role) -> Result<Identity, Ident
     })
 }
 
-fn read_or_make(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
+fn load_or_create(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
     let authority_dir = dir.join(AUTHORITY);
-    make_once(dir, &authority_dir, |new| match left_behind() {
+    create_dir_once(dir, &authority_dir, |new| match legacy_temp_authority() {
         Some(authority) => authority.save(new),
         None => Authority::new()?.save(new),
     })?;
@@ -87,23 +87,23 @@ fn read_or_make(dir: &Path, role: &Role) -> Result<Identity, IdentityError> {
         Role::Client(_) => authority.issue(role)?,
         Role::Node(id) => {
             let node_dir = dir.join(format!("node-{id}"));
-            make_once(dir, &node_dir, |new| authority.issue_to(role, new))?;
+            create_dir_once(dir, &node_dir, |new| authority.issue_to(role, new))?;
             Identity::load_as(&node_dir, role)?
         }
     };
-    Ok(identity.kept_to_loopback())
+    Ok(identity.restricted_to_loopback())
 }
 
 /// The CA that version 0.1.0 created in the temporary directory when there was no home directory. Reusing it lets members of both
 /// versions trust each other.
-fn left_behind() -> Option<Authority> {
-    let dir = env::temp_dir().join(format!("raftmap-dev-{}", own_user()));
-    check_dir(&dir, own_user()).ok()?;
+fn legacy_temp_authority() -> Option<Authority> {
+    let dir = env::temp_dir().join(format!("raftmap-dev-{}", current_uid()));
+    check_dir(&dir, current_uid()).ok()?;
     Authority::load(&dir.join(AUTHORITY)).ok()
 }
 
 /// Unless `place` exists, populates a staging directory and renames it to `place`. Only one of several racing processes does so.
-fn make_once(
+fn create_dir_once(
     dir: &Path,
     place: &Path,
     fill: impl FnOnce(&Path) -> Result<(), IdentityError>,
@@ -121,7 +121,7 @@ fn make_once(
     }
     fill(&new)?;
     fs::rename(&new, place).map_err(|source| io("rename", &new, source))?;
-    files::sync_names(dir)
+    files::sync_dir_and_parent(dir)
 }
 
 fn lock(dir: &Path) -> Result<File, IdentityError> {
@@ -142,18 +142,18 @@ fn check_dir(dir: &Path, user: u32) -> Result<(), IdentityError> {
     if owner != user {
         return Err(IdentityError::Owner { path: dir.into(), owner, user });
     }
-    files::refuse_open(dir, DIR_MODE)
+    files::check_permissions(dir, DIR_MODE)
 }
 
 /// Locates the development identity's directory and creates it.
 pub(super) fn dev_dir() -> Result<PathBuf, IdentityError> {
-    if let Some(dir) = set("RAFTMAP_DEV_DIR") {
+    if let Some(dir) = path_from_env("RAFTMAP_DEV_DIR") {
         return files::make_dir(&dir).map(|()| dir);
     }
     // A system service has no HOME, but its user has a home directory, where commands look too. A missing home directory, such as
     // Debian's /nonexistent, is intentional: do not create it, although root could.
     let home = || env::home_dir().filter(|home| home.exists());
-    let state = set("XDG_STATE_HOME").or_else(|| home().map(|home| home.join(".local/state")));
+    let state = path_from_env("XDG_STATE_HOME").or_else(|| home().map(|home| home.join(".local/state")));
     let nowhere = |dir: &Path, why: &dyn std::fmt::Display| {
         let advice =
             format!("{why}; set RAFTMAP_DEV_DIR to a directory of your own that lasts, or name an identity");
@@ -170,7 +170,7 @@ pub(super) fn dev_dir() -> Result<PathBuf, IdentityError> {
 }
 
 /// The path in an environment variable. An empty value counts as unset.
-fn set(name: &str) -> Option<PathBuf> {
+fn path_from_env(name: &str) -> Option<PathBuf> {
     env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
@@ -259,7 +259,7 @@ mod tests {
         let far = "192.0.2.1:7001".parse().unwrap();
         for role in [Role::Node(1), Role::Client("c".into())] {
             let identity = dev_identity_in(dir.path(), &role).unwrap();
-            assert_eq!(identity.check_reach("127.0.0.1:7001".parse().unwrap()), Ok(()));
+            assert_eq!(identity.check_address_allowed("127.0.0.1:7001".parse().unwrap()), Ok(()));
             let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
             let hello = Bytes::from_static(b"hello");
             let refusal = endpoint.connect(far, hello, Nobody, Duration::from_millis(100)).await.unwrap_err();
@@ -277,7 +277,7 @@ mod tests {
             "{refusal}"
         );
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o700)).unwrap();
-        let user = own_user();
+        let user = current_uid();
         let refusal = check_dir(dir.path(), user + 1).unwrap_err();
         assert!(matches!(refusal, IdentityError::Owner { owner, .. } if owner == user), "{refusal}");
     }

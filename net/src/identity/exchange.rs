@@ -112,7 +112,7 @@ impl Identity {
     pub(crate) fn chain(&self) -> Vec<CertificateDer<'static>> {
         let has_signed = |authority: &&CertificateDer<'_>| {
             Signer::read(authority)
-                .is_ok_and(|signer| signer.is_vouched_for() && signer.has_signed(self.certificate()))
+                .is_ok_and(|signer| signer.is_cross_signed() && signer.has_signed(self.certificate()))
         };
         let signer = self.authorities().iter().find(has_signed).cloned();
         std::iter::once(self.certificate().clone())

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed, name, unfit};
+use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed, name, unusable_file_error};
 
 /// Limit on the bytes read from a file. A bundle of all public CAs is smaller.
 const FILE_MAX: u64 = 1 << 20;
@@ -46,7 +46,7 @@ pub(super) fn replace(path: &Path, mode: u32, content: &str) -> Result<(), Ident
     }
     write_new(&new, mode, content)?;
     fs::rename(&new, path).map_err(|source| io("replace", path, source))?;
-    path.parent().map_or(Ok(()), sync_names)
+    path.parent().map_or(Ok(()), sync_dir_and_parent)
 }
 
 /// Locks `dir` against concurrent changes until the returned file is dropped.
@@ -61,7 +61,7 @@ pub(super) fn lock(file: fs::File, path: &Path) -> Result<fs::File, IdentityErro
 }
 
 /// Fails if any of `files` exists. Called before the first write, so that no partial identity is left.
-pub(super) fn refuse_existing(dir: &Path, files: &[&str]) -> Result<(), IdentityError> {
+pub(super) fn ensure_absent(dir: &Path, files: &[&str]) -> Result<(), IdentityError> {
     match files.iter().map(|file| dir.join(file)).find(|path| path.exists()) {
         Some(path) => Err(IdentityError::Exists { path }),
         None => Ok(()),
@@ -96,7 +96,8 @@ pub(super) fn chain(
     let mut others = certificates(path, CHAIN_MAX)?;
     let certificate = others.remove(others.iter().position(|found| name::read(found).is_ok()).unwrap_or(0));
     let needed = "it needs exactly one URI among its alternative names: raftmap://CLUSTER/node/ID or raftmap://CLUSTER/client/NAME";
-    name::read(&certificate).map_err(|why| unfit(path, "certificate", format!("{why}; {needed}")))?;
+    name::read(&certificate)
+        .map_err(|why| unusable_file_error(path, "certificate", format!("{why}; {needed}")))?;
     Ok((certificate, others))
 }
 
@@ -115,20 +116,20 @@ pub(super) fn without(text: &str, unwanted: &CertificateDer<'_>) -> String {
 
 /// Reads a private key. Fails if its permissions are too open.
 pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
-    refuse_open(path, PRIVATE)?;
+    check_permissions(path, PRIVATE)?;
     let key = text(path)?;
     if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
         let why = "it is encrypted; remove its passphrase with: openssl pkey -in ENCRYPTED -out key.pem";
-        return Err(unfit(path, "private key", why.into()));
+        return Err(unusable_file_error(path, "private key", why.into()));
     }
     Ok(key)
 }
 
 /// Rejects a file or directory that grants permissions to group or others.
-pub(super) fn refuse_open(path: &Path, wanted: u32) -> Result<(), IdentityError> {
+pub(super) fn check_permissions(path: &Path, wanted: u32) -> Result<(), IdentityError> {
     let metadata = fs::metadata(path).map_err(|source| io("read", path, source))?;
     let mode = metadata.mode() & 0o7777;
-    if is_closed(mode, metadata.uid(), own_user()) {
+    if has_private_permissions(mode, metadata.uid(), current_uid()) {
         return Ok(());
     }
     Err(IdentityError::Permissions { path: path.into(), mode, wanted })
@@ -136,17 +137,17 @@ pub(super) fn refuse_open(path: &Path, wanted: u32) -> Result<(), IdentityError>
 
 /// Whether the permissions are tight enough. A group-readable key is accepted if root owns it and this process cannot write it:
 /// that is a mounted secret, or a key provided for one service.
-fn is_closed(mode: u32, owner: u32, user: u32) -> bool {
+fn has_private_permissions(mode: u32, owner: u32, user: u32) -> bool {
     let given = owner == ROOT && (user != ROOT || mode & 0o200 == 0);
     mode & if given { 0o037 } else { 0o077 } == 0
 }
 
-pub(super) fn own_user() -> u32 {
+pub(super) fn current_uid() -> u32 {
     rustix::process::geteuid().as_raw()
 }
 
 /// Fsyncs `dir` and its parent: a node whose identity is lost in a power cut cannot connect.
-pub(super) fn sync_names(dir: &Path) -> Result<(), IdentityError> {
+pub(super) fn sync_dir_and_parent(dir: &Path) -> Result<(), IdentityError> {
     let sync = |dir: &Path| fs::File::open(dir).and_then(|dir| dir.sync_all());
     sync(dir).map_err(|source| io("sync", dir, source))?;
     // The parent may belong to another user and be unreadable.
@@ -165,7 +166,7 @@ pub(super) fn text(path: &Path) -> Result<String, IdentityError> {
     file.take(FILE_MAX).read_to_end(&mut content).map_err(|source| io("read", path, source))?;
     if content.contains(&0) {
         let why = "it is DER, PKCS #12 or UTF-16; convert it with openssl, or save it as UTF-8";
-        return Err(unfit(path, "PEM text", why.into()));
+        return Err(unusable_file_error(path, "PEM text", why.into()));
     }
     Ok(String::from_utf8_lossy(&content).replace('\u{feff}', ""))
 }
@@ -191,7 +192,11 @@ mod tests {
             (0o660, ROOT, app, false),
             (0o640, ROOT, ROOT, false),
         ] {
-            assert_eq!(is_closed(mode, owner, user), closed, "{mode:04o} of {owner} for {user}");
+            assert_eq!(
+                has_private_permissions(mode, owner, user),
+                closed,
+                "{mode:04o} of {owner} for {user}"
+            );
         }
     }
 }

@@ -228,7 +228,7 @@ impl Identity {
     /// Rejects a node certificate that members or clients trusting the same CAs would reject.
     fn check_node(&self, dir: &Path) -> Result<(), IdentityError> {
         let [_, path, _] = files::paths(dir);
-        crate::tls::check_node(self).map_err(|why| unfit(&path, "certificate", why))
+        crate::tls::check_node(self).map_err(|why| unusable_file_error(&path, "certificate", why))
     }
 
     /// Which node or client this is.
@@ -270,7 +270,7 @@ impl Identity {
     }
 
     /// A copy that is restricted to loopback addresses.
-    fn kept_to_loopback(self) -> Self {
+    fn restricted_to_loopback(self) -> Self {
         let Inner { name, fingerprint, authorities, certificate, intermediates, key, loopback_only: _ } =
             &*self.0;
         Identity(Arc::new(Inner {
@@ -285,7 +285,7 @@ impl Identity {
     }
 
     /// Checks that the identity may be used for a connection with `addr`.
-    pub(crate) fn check_reach(&self, addr: SocketAddr) -> Result<(), OutOfReach> {
+    pub(crate) fn check_address_allowed(&self, addr: SocketAddr) -> Result<(), OutOfReach> {
         if self.0.loopback_only && !is_loopback(addr) {
             return Err(OutOfReach { addr, command: command_for(self.role()) });
         }
@@ -332,8 +332,8 @@ impl Certified {
     }
 
     /// A certificate's `notBefore`, in seconds since the Unix epoch.
-    pub(crate) fn begins(certificate: &CertificateDer<'_>) -> u64 {
-        name::begins(certificate)
+    pub(crate) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
+        name::not_before(certificate)
     }
 }
 
@@ -353,10 +353,10 @@ fn function_for(command: &str) -> &'static str {
 fn malformed(path: &Path, what: &'static str, why: String) -> IdentityError {
     let advice =
         "restore it from a copy, or, unless it belongs to the CA, make it again with `net::identity`";
-    unfit(path, what, format!("{why}; {advice}"))
+    unusable_file_error(path, what, format!("{why}; {advice}"))
 }
 
 /// The error for an intact file that is unusable as it is. `why` says what to do.
-fn unfit(path: &Path, what: &'static str, why: String) -> IdentityError {
+fn unusable_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
     IdentityError::Malformed { path: path.into(), what, why }
 }

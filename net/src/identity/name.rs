@@ -122,7 +122,7 @@ pub(super) fn read(certificate: &CertificateDer<'_>) -> Result<(Name, [u8; 32]),
     if !rest.is_empty() {
         return Err("bytes after the certificate".into());
     }
-    let name = the_only_uri(&parsed)?.parse()?;
+    let name = single_uri(&parsed)?.parse()?;
     Ok((name, *blake3::hash(parsed.public_key().raw).as_bytes()))
 }
 
@@ -138,7 +138,7 @@ pub(crate) fn is_restricted(certificate: &CertificateDer<'_>) -> bool {
 }
 
 /// A certificate's `notBefore`, in seconds since the Unix epoch. 0 if it is earlier or cannot be parsed.
-pub(super) fn begins(certificate: &CertificateDer<'_>) -> u64 {
+pub(super) fn not_before(certificate: &CertificateDer<'_>) -> u64 {
     let parsed = X509Certificate::from_der(certificate);
     parsed.ok().and_then(|(_, parsed)| parsed.validity().not_before.timestamp().try_into().ok()).unwrap_or(0)
 }
@@ -167,13 +167,13 @@ impl Signer {
     }
 
     /// Whether another CA cross-signed this CA, in a rotation.
-    pub(super) fn is_vouched_for(&self) -> bool {
+    pub(super) fn is_cross_signed(&self) -> bool {
         self.signed_by != self.name
     }
 
     /// Whether `before` cross-signed this CA.
     pub(super) fn follows(&self, before: &Self) -> bool {
-        self.is_vouched_for() && self.signed_by == before.name
+        self.is_cross_signed() && self.signed_by == before.name
     }
 
     /// Whether this CA issued `certificate`. Compares names only; the signature is not verified.
@@ -190,7 +190,7 @@ pub(super) fn cluster_of(public_key_info: &[u8]) -> ClusterId {
 }
 
 /// Requires exactly one URI name: with two, the holder could choose its identity.
-fn the_only_uri<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
+fn single_uri<'a>(certificate: &'a X509Certificate<'_>) -> Result<&'a str, String> {
     let names = certificate
         .subject_alternative_name()
         .map_err(|why| why.to_string())?

@@ -40,7 +40,7 @@ impl TcpTls {
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let [ca_path, cert_path, key_path] = files::paths(dir);
         let certificates = |path: &Path| Ok::<_, Cause>(files::certificates(path, usize::MAX)?);
-        let clients = using(ca_path, |path| {
+        let clients = load_file(ca_path, |path| {
             // A dangling symlink must not turn client authentication off.
             if path.symlink_metadata().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
                 return Ok(WebPkiClientVerifier::no_client_auth());
@@ -50,8 +50,8 @@ impl TcpTls {
             Ok(WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone()).build()?)
         })?;
         let checks_clients = clients.client_auth_mandatory();
-        let chain = using(cert_path, certificates)?;
-        using(key_path, |path| {
+        let chain = load_file(cert_path, certificates)?;
+        load_file(key_path, |path| {
             let key = PrivateKeyDer::from_pem_slice(files::read_private(path)?.as_bytes())?;
             let config =
                 ServerConfig::builder_with_provider(provider).with_safe_default_protocol_versions()?;
@@ -91,6 +91,6 @@ pub fn keep_alive(stream: &TcpStream) -> io::Result<()> {
     socket2::SockRef::from(stream).set_tcp_keepalive(&probes)
 }
 
-fn using<T>(path: PathBuf, make: impl FnOnce(&Path) -> Result<T, Cause>) -> Result<T, TcpTlsError> {
+fn load_file<T>(path: PathBuf, make: impl FnOnce(&Path) -> Result<T, Cause>) -> Result<T, TcpTlsError> {
     make(&path).map_err(|source| TcpTlsError { path, source })
 }

@@ -55,7 +55,7 @@ fn admit_handshake(
     incoming: Incoming,
 ) -> Option<(Incoming, OwnedSemaphorePermit)> {
     let Ok(slot) = slots.clone().try_acquire_owned() else {
-        shared.counters.handshakes_turned_away.add_one();
+        shared.counters.handshakes_turned_away.increment();
         incoming.ignore();
         return None;
     };
@@ -70,27 +70,27 @@ fn admit_handshake(
 
 async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphorePermit) {
     let addr = incoming.remote_address();
-    let shown = shared.trust.shown();
+    let presented = shared.trust.presented_certificate();
     // `accept` itself can fail, on an invalid first packet.
     let shaken = async { incoming.accept()?.await };
     let connection = match tokio::time::timeout(shared.limits.handshake, shaken).await {
         Ok(Ok(connection)) => connection,
         // Any host can attempt a handshake, so a failure is only logged at debug level.
         Ok(Err(error)) => {
-            shared.counters.refused.add_one();
-            note_certificates(&shared, addr, &error);
+            shared.counters.refused.increment();
+            log_certificate_rejection(&shared, addr, &error);
             return tracing::debug!(%addr, %error, "handshake failed");
         }
         Err(_) => {
-            shared.counters.refused.add_one();
+            shared.counters.refused.increment();
             return tracing::debug!(%addr, "handshake took too long");
         }
     };
     let admitted = tls::admit(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
-    let believed = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
+    let state = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
     match admitted.and_then(|admitted| believed().map(|()| admitted)) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
-            welcome_peer(&shared, connection, (alpn, &certified), shown).await;
+            admit_peer(&shared, connection, (alpn, &certified), presented).await;
         }
         Ok((Alpn::Client, certified)) => {
             let greeted = server::greet(&shared, connection, certified).await;
@@ -104,23 +104,23 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphore
 }
 
 /// Logs a certificate rejection between this node and a member, in either direction. Otherwise only the dialler would log it.
-fn note_certificates(shared: &Shared, addr: SocketAddr, error: &ConnectionError) {
+fn log_certificate_rejection(shared: &Shared, addr: SocketAddr, error: &ConnectionError) {
     let is_there = |link: &&Arc<Link>| link.addresses().iter().any(|address| address.parse() == Ok(addr));
     let links = shared.links.read();
-    if tls::is_about_certificates(error)
+    if tls::is_tls_alert(error)
         && let Some(link) = links.values().find(is_there)
     {
-        let trouble = "it dials in, but one side rejects the other's certificate: members need identities from the same CA";
-        link.note_trouble(trouble.into());
+        let failure = "it dials in, but one side rejects the other's certificate: members need identities from the same CA";
+        link.log_connection_error(failure.into());
     }
 }
 
 /// Admits a peer connection. If membership can change, any node of the cluster is admitted: it may know a newer configuration.
-async fn welcome_peer(
+async fn admit_peer(
     shared: &Arc<Shared>,
     connection: Connection,
     (alpn, certified): (Alpn, &Certified),
-    shown: CertificateDer<'static>,
+    presented: CertificateDer<'static>,
 ) {
     let node = match tls::require_node(certified, None) {
         Ok(node) => node,
@@ -134,36 +134,36 @@ async fn welcome_peer(
         return refuse(shared, &connection, &format!("node {node} is not a peer of node {}", shared.node));
     }
     tls::widen_for_peer(&connection);
-    let greeting = greet::second(shared, Remote { node, alpn }, connection.clone(), shown);
-    match greet::within(shared.limits.handshake, connection.clone(), greeting).await {
+    let greeting = greet::as_acceptor(shared, Remote { node, alpn }, connection.clone(), presented);
+    match greet::with_timeout(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => {
-            if let Err(full) = shared.take_in(node, established) {
+            if let Err(full) = shared.hand_to_link(node, established) {
                 stream::close(&connection, CloseCode::Refused, &full);
             }
         }
         Err(error) => {
-            count(shared, &error);
+            count_greet_error(shared, &error);
             if let Some(link) = shared.links.get(node) {
-                link.note_trouble(error.to_string());
+                link.log_connection_error(error.to_string());
             }
         }
     }
 }
 
 /// Counts a failed hello exchange. Refused hellos were already counted when they were checked.
-fn count(shared: &Shared, error: &GreetError) {
+fn count_greet_error(shared: &Shared, error: &GreetError) {
     match error {
-        GreetError::Silent(_) => shared.counters.refused.add_one(),
-        GreetError::Stream(StreamError::Frame(_)) => shared.counters.malformed.add_one(),
+        GreetError::Silent(_) => shared.counters.refused.increment(),
+        GreetError::Stream(StreamError::Frame(_)) => shared.counters.malformed.increment(),
         GreetError::Refused(_)
-        | GreetError::RefusedThere(_)
+        | GreetError::RefusedByPeer(_)
         | GreetError::Connection(_)
         | GreetError::Stream(_) => {}
     }
 }
 
 fn refuse(shared: &Shared, connection: &Connection, reason: &str) {
-    shared.counters.refused.add_one();
+    shared.counters.refused.increment();
     tracing::debug!(addr = %connection.remote_address(), reason, "connection refused");
     stream::close(connection, CloseCode::Refused, reason);
 }

@@ -13,7 +13,7 @@ use crate::identity::{OutOfReach, SERVER_NAME};
 use crate::stream::{self, CloseCode};
 use crate::supervise::lock;
 use crate::tls::{self, AdmitError};
-use crate::trust::Distrust;
+use crate::trust::TrustError;
 
 #[derive(Debug, thiserror::Error)]
 enum DialError {
@@ -34,7 +34,7 @@ enum DialError {
     #[error("the node at the dialled address is connected already, so no second connection is needed")]
     Connected,
     #[error(transparent)]
-    Distrusted(Distrust),
+    Distrusted(TrustError),
     #[error(transparent)]
     Greet(#[from] GreetError),
 }
@@ -50,32 +50,32 @@ fn advice(refusal: &AdmitError) -> &'static str {
 }
 
 /// Interval between dials to an address whose node id is unknown.
-pub(super) const SEEK_PAUSE: Duration = Duration::from_secs(1);
+pub(super) const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 /// Backoff range of the node with the larger id. Jitter at most halves a wait, so the smaller id has at least a second to dial
 /// first. Handshakes are expensive for both sides, so these extra dials are rare.
-const SECOND: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
+const LARGER_ID_BACKOFF: RangeInclusive<Duration> = Duration::from_secs(2)..=Duration::from_secs(16);
 /// How many of the next larger node ids dial after one second, and then as often as smaller ids do. The reason: a node with an
 /// empty data directory and no known peers listens for three seconds, then bootstraps its own log.
 const NEIGHBOURS: usize = 2;
 /// Limit on the resolved addresses tried for one host name.
-const FOUND_MAX: usize = 8;
+const RESOLVED_MAX: usize = 8;
 
 /// Dials an address whose node id is unknown, while no peer is connected or the handler asks for more peers.
-pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>, mut pause: Duration) {
+pub(super) async fn discover(shared: Arc<Shared>, address: Arc<str>, mut pause: Duration) {
     let addresses = [address];
-    let is_connected = || shared.links.read().values().any(|link| link.standing().is_some());
+    let is_connected = || shared.links.read().values().any(|link| link.connected_process().is_some());
     while !shared.tasks.is_stopping() {
         tokio::select! {
-            () = tokio::time::sleep(std::mem::replace(&mut pause, SEEK_PAUSE)) => {}
+            () = tokio::time::sleep(std::mem::replace(&mut pause, DISCOVERY_INTERVAL)) => {}
             () = shared.tasks.stopping() => return,
         }
         if is_connected() && !shared.handler.seeks_peers() {
             continue;
         }
-        let mut heard = Heard::default();
+        let mut heard = DialOutcomes::default();
         if let Ok((node, established)) = dial_any(&shared, None, &addresses, &mut heard).await {
             let connection = established.connection.clone();
-            if let Err(full) = shared.take_in(node, established) {
+            if let Err(full) = shared.hand_to_link(node, established) {
                 stream::close(&connection, CloseCode::Refused, &full);
             }
         }
@@ -89,7 +89,7 @@ pub(super) async fn seek(shared: Arc<Shared>, address: Arc<str>, mut pause: Dura
 
 /// What came back from the socket addresses of one round of dials.
 #[derive(Default)]
-struct Heard {
+struct DialOutcomes {
     /// A node has answered at one.
     answer: bool,
     /// A node with this node's id has.
@@ -98,13 +98,12 @@ struct Heard {
     silence: bool,
 }
 
-impl Heard {
+impl DialOutcomes {
     fn note(&mut self, error: &DialError) {
         match error {
             DialError::Itself => self.own_id = true,
-            DialError::Connected | DialError::Greet(GreetError::Refused(_) | GreetError::RefusedThere(_)) => {
-                self.answer = true
-            }
+            DialError::Connected
+            | DialError::Greet(GreetError::Refused(_) | GreetError::RefusedByPeer(_)) => self.answer = true,
             // This node cannot send to that address at all.
             DialError::OutOfReach(_) | DialError::Connect(_) => {}
             DialError::Handshake(_)
@@ -116,11 +115,11 @@ impl Heard {
     }
 }
 
-pub(super) async fn until_connected(
+pub(super) async fn dial_until_connected(
     shared: &Shared,
     link: &Link,
     addresses: &[Arc<str>],
-    pauses: &mut Pauses,
+    pauses: &mut DialBackoff,
 ) -> Established {
     let mut has_failed = false;
     loop {
@@ -128,17 +127,17 @@ pub(super) async fn until_connected(
         let is_neighbour = !between.is_empty() && shared.links.read().range(between).count() <= NEIGHBOURS;
         let longest = match (is_neighbour, has_failed) {
             (false, _) => Duration::MAX,
-            (true, false) => *SECOND.start() / 2,
+            (true, false) => *LARGER_ID_BACKOFF.start() / 2,
             (true, true) => shared.limits.backoff_max,
         };
         tokio::time::sleep(pauses.next(shared.handler.seeks_peers()).min(longest)).await;
-        match dial_any(shared, Some(link.peer), addresses, &mut Heard::default()).await {
+        match dial_any(shared, Some(link.peer), addresses, &mut DialOutcomes::default()).await {
             Ok((_, established)) => return established,
             // The caller also waits for the shutdown, and drops this future.
             Err(_) if shared.tasks.is_stopping() => std::future::pending().await,
-            Err(trouble) => {
-                shared.counters.dials_failed.add_one();
-                link.note_trouble(trouble);
+            Err(failure) => {
+                shared.counters.dials_failed.increment();
+                link.log_connection_error(failure);
             }
         }
         has_failed = true;
@@ -150,19 +149,19 @@ async fn dial_any(
     shared: &Shared,
     peer: Option<u64>,
     addresses: &[Arc<str>],
-    heard: &mut Heard,
+    heard: &mut DialOutcomes,
 ) -> Result<(u64, Established), String> {
-    let (mut tried, mut troubles) = (Vec::new(), Vec::new());
+    let (mut tried, mut failures) = (Vec::new(), Vec::new());
     for address in addresses {
         // Resolve on every dial: the name may point to another machine by now.
         let found = match tokio::net::lookup_host(&**address).await {
             Ok(found) => found,
             Err(error) => {
-                troubles.push((address, format!("the name is not resolved: {error}")));
+                failures.push((address, format!("the name is not resolved: {error}")));
                 continue;
             }
         };
-        let mut found = found.take(FOUND_MAX).peekable();
+        let mut found = found.take(RESOLVED_MAX).peekable();
         while let Some(addr) = found.next() {
             let is_connected = peer.is_none() && shared.links.is_connected_at(addr);
             heard.answer |= is_connected;
@@ -177,16 +176,16 @@ async fn dial_any(
                 }
                 Err(error) => {
                     heard.note(&error);
-                    troubles.push((address, error.to_string()));
+                    failures.push((address, error.to_string()));
                 }
             }
         }
     }
-    Err(match &troubles[..] {
+    Err(match &failures[..] {
         [] => "no address is known".into(),
-        [(_, trouble)] => trouble.clone(),
+        [(_, failure)] => failure.clone(),
         several => {
-            several.iter().map(|(at, trouble)| format!("{at}: {trouble}")).collect::<Vec<_>>().join("; ")
+            several.iter().map(|(at, failure)| format!("{at}: {failure}")).collect::<Vec<_>>().join("; ")
         }
     })
 }
@@ -198,9 +197,9 @@ async fn dial(
     address: &str,
     addr: SocketAddr,
 ) -> Result<(u64, Established), DialError> {
-    shared.identity.check_reach(addr)?;
+    shared.identity.check_address_allowed(addr)?;
     let limit = shared.limits.handshake;
-    let shown = shared.trust.shown();
+    let presented = shared.trust.presented_certificate();
     let config = lock(&shared.dial_config).clone();
     let connecting = shared.endpoint.connect_with(config, addr, SERVER_NAME)?;
     let connection = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;
@@ -209,7 +208,7 @@ async fn dial(
         None => DialError::Handshake(error),
     })?;
     let refuse = |refusal: AdmitError| {
-        shared.counters.refused.add_one();
+        shared.counters.refused.increment();
         stream::close(&connection, CloseCode::Refused, &refusal.to_string());
         DialError::Refused(refusal)
     };
@@ -232,31 +231,39 @@ async fn dial(
         stream::close(&connection, CloseCode::Refused, &distrust.to_string());
         return Err(DialError::Distrusted(distrust));
     }
-    if peer.is_none() && shared.links.get(node).is_some_and(|link| link.standing().is_some()) {
+    if peer.is_none() && shared.links.get(node).is_some_and(|link| link.connected_process().is_some()) {
         if remote.is_extended() && shared.handler.checks_every_address() {
-            greet::within(limit, connection.clone(), greet::introduce(shared, remote, address, &connection))
-                .await?;
+            greet::with_timeout(
+                limit,
+                connection.clone(),
+                greet::introduce(shared, remote, address, &connection),
+            )
+            .await?;
         }
         stream::close(&connection, CloseCode::Done, "already connected");
         return Err(DialError::Connected);
     }
     tls::widen_for_peer(&connection);
-    let greeting = greet::first(shared, remote, address, connection.clone(), shown);
-    Ok((node, greet::within(limit, connection, greeting).await?))
+    let greeting = greet::as_dialler(shared, remote, address, connection.clone(), presented);
+    Ok((node, greet::with_timeout(limit, connection, greeting).await?))
 }
 
 /// The backoff before each dial of a link.
-pub(super) struct Pauses {
+pub(super) struct DialBackoff {
     backoff: Backoff,
     dials_first: bool,
     hurry: bool,
 }
 
-impl Pauses {
+impl DialBackoff {
     pub(super) fn new(shared: &Shared, peer: u64) -> Self {
         let dials_first = shared.node < peer;
         let first = shared.limits.backoff_min..=shared.limits.backoff_max;
-        Self { backoff: Backoff::new(if dials_first { first } else { SECOND }), dials_first, hurry: true }
+        Self {
+            backoff: Backoff::new(if dials_first { first } else { LARGER_ID_BACKOFF }),
+            dials_first,
+            hurry: true,
+        }
     }
 
     /// Marks the next dial as the first to new addresses, which may skip the backoff.

@@ -33,13 +33,13 @@ pub(super) struct Established {
     pub(super) frames: FrameReader,
     pub(super) hello: Bytes,
     /// Whether the node with the smaller id dialled.
-    pub(super) by_smaller: bool,
+    pub(super) dialled_by_smaller_id: bool,
     /// The certificate that this side presented, or its predecessor if a renewal raced with the handshake.
-    pub(super) shown: CertificateDer<'static>,
+    pub(super) presented: CertificateDer<'static>,
 }
 
 impl Established {
-    pub(super) fn who(&self) -> Rival {
+    pub(super) fn process(&self) -> Rival {
         Rival { addr: self.connection.remote_address(), hello: self.hello.clone() }
     }
 }
@@ -49,7 +49,7 @@ pub(super) enum GreetError {
     #[error("the peer's hello message is refused: {0}")]
     Refused(String),
     #[error("{0}")]
-    RefusedThere(String),
+    RefusedByPeer(String),
     #[error("the peer connected, but sent no hello within {0:?}")]
     Silent(Duration),
     #[error(transparent)]
@@ -80,27 +80,34 @@ impl Remote {
 }
 
 /// The dialling side of the hello.
-pub(super) async fn first(
+pub(super) async fn as_dialler(
     shared: &Shared,
     remote: Remote,
     address: &str,
     connection: Connection,
-    shown: CertificateDer<'static>,
+    presented: CertificateDer<'static>,
 ) -> Result<Established, GreetError> {
-    let (mut send, mut frames, hello) = introduce(shared, remote, address, &connection).await?;
+    let (mut send, mut frames, hello) = exchange_hellos(shared, remote, address, &connection).await?;
     if remote.is_extended() {
         let Frame { payload: refusal, .. } = frames.next().await?;
         if !refusal.is_empty() {
-            return Err(GreetError::RefusedThere(stream::closed_for(&refusal)));
+            return Err(GreetError::RefusedByPeer(stream::format_close_reason(&refusal)));
         }
     }
     write_frame(&mut send, HELLO, Bytes::new()).await?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
-    Ok(Established { connection, send, frames, hello, by_smaller: shared.node < remote.node, shown })
+    Ok(Established {
+        connection,
+        send,
+        frames,
+        hello,
+        dialled_by_smaller_id: shared.node < remote.node,
+        presented,
+    })
 }
 
 /// Exchanges hellos as the dialling side, and has the handler check the peer's hello.
-pub(super) async fn introduce(
+pub(super) async fn exchange_hellos(
     shared: &Shared,
     remote: Remote,
     address: &str,
@@ -120,11 +127,11 @@ pub(super) async fn introduce(
 }
 
 /// The accepting side of the hello. No other frame is sent or received before both sides have accepted.
-pub(super) async fn second(
+pub(super) async fn as_acceptor(
     shared: &Shared,
     remote: Remote,
     connection: Connection,
-    shown: CertificateDer<'static>,
+    presented: CertificateDer<'static>,
 ) -> Result<Established, GreetError> {
     let (mut send, recv) = connection.accept_bi().await?;
     let mut frames = FrameReader::new(recv, HELLO..=HELLO, HELLO_MAX);
@@ -148,7 +155,14 @@ pub(super) async fn second(
     }
     answer?;
     frames.accept(FIRST_USER_KIND..=u8::MAX, shared.limits.urgent_frame);
-    Ok(Established { connection, send, frames, hello, by_smaller: remote.node < shared.node, shown })
+    Ok(Established {
+        connection,
+        send,
+        frames,
+        hello,
+        dialled_by_smaller_id: remote.node < shared.node,
+        presented,
+    })
 }
 
 fn check_hello(
@@ -158,13 +172,13 @@ fn check_hello(
     connection: &Connection,
     dialled: Option<&str>,
 ) -> Result<(), String> {
-    let standing = shared.links.get(peer).and_then(|link| link.standing());
+    let current_process = shared.links.get(peer).and_then(|link| link.connected_process());
     let newer = Rival { addr: connection.remote_address(), hello: hello.clone() };
-    let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match standing {
-        Some(standing) => shared.handler.is_another(peer, &standing, &newer).map(|_| ()),
+    let checked = shared.handler.check_peer(peer, &newer, dialled).and_then(|()| match current_process {
+        Some(current_process) => shared.handler.is_another(peer, &current_process, &newer).map(|_| ()),
         None => Ok(()),
     });
-    checked.inspect_err(|_| shared.counters.refused.add_one())
+    checked.inspect_err(|_| shared.counters.refused.increment())
 }
 
 fn refuse(connection: &Connection, why: String) -> GreetError {
@@ -173,7 +187,7 @@ fn refuse(connection: &Connection, why: String) -> GreetError {
 }
 
 /// Runs a hello exchange with a timeout, and closes the connection if it fails.
-pub(super) async fn within<T>(
+pub(super) async fn with_timeout<T>(
     limit: Duration,
     connection: Connection,
     greeting: impl Future<Output = Result<T, GreetError>>,

@@ -62,13 +62,13 @@ pub trait PeerHandler: Send + Sync + 'static {
         self.extended_hello(peer, addr)
     }
 
-    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::seek`](super::Peers::seek) even if its
+    /// Whether [`check_peer`](Self::check_peer) is to see the node at an address of [`Peers::discover`](super::Peers::discover) even if its
     /// id is connected from elsewhere. Must not block.
     fn checks_every_address(&self) -> bool {
         false
     }
 
-    /// Reports that a node of this cluster is at this address of [`Peers::seek`](super::Peers::seek), and that no other socket
+    /// Reports that a node of this cluster is at this address of [`Peers::discover`](super::Peers::discover), and that no other socket
     /// address of it is silent. Its hello, if there was one, has been checked. Must not block.
     fn answered(&self, _address: &str) {}
 
@@ -77,7 +77,7 @@ pub trait PeerHandler: Send + Sync + 'static {
     fn answered_with_own_id(&self, _address: &str) {}
 
     /// Whether this node urgently needs peers. It then dials smaller ids without waiting for them to dial, and dials the
-    /// addresses of [`Peers::seek`](super::Peers::seek) even while a peer is connected. Must not block.
+    /// addresses of [`Peers::discover`](super::Peers::discover) even while a peer is connected. Must not block.
     fn seeks_peers(&self) -> bool {
         false
     }
@@ -99,17 +99,17 @@ pub trait PeerHandler: Send + Sync + 'static {
     ///
     /// # Errors
     /// As [`check_hello`](Self::check_hello).
-    fn check_peer(&self, peer: u64, who: &Rival, _dialled: Option<&str>) -> Result<(), String> {
-        self.check_hello(peer, &who.hello)
+    fn check_peer(&self, peer: u64, process: &Rival, _dialled: Option<&str>) -> Result<(), String> {
+        self.check_hello(peer, &process.hello)
     }
 
-    /// Whether `newer`, which claims to be `peer`, is a different process from `standing`, the one currently connected. If so,
+    /// Whether `newer`, which claims to be `peer`, is a different process from `current_process`, the one currently connected. If so,
     /// its connection replaces the current one. Must not block.
     ///
     /// # Errors
     /// Why the current connection is kept, as text for the other side.
-    fn is_another(&self, _peer: u64, standing: &Rival, newer: &Rival) -> Result<bool, String> {
-        Ok(standing.hello != newer.hello)
+    fn is_another(&self, _peer: u64, current_process: &Rival, newer: &Rival) -> Result<bool, String> {
+        Ok(current_process.hello != newer.hello)
     }
 
     /// Called when `peer` has connected from `addr` with `hello`, before any frame of that connection. By default it delivers an

@@ -15,10 +15,10 @@ use quinn::{Connection, RecvStream, SendStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
 
-use super::dial::{self, Pauses};
+use super::dial::{self, DialBackoff};
 use super::greet::Established;
 use super::rivals::Rivals;
-use super::share::{PIECE, Pace};
+use super::share::{RateLimit, WRITE_BYTES};
 use super::{Class, Event, Rival, Shared, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
 use crate::limits::Limits;
@@ -30,11 +30,11 @@ use crate::tls::STREAM_WINDOW;
 const URGENT_PRIORITY: i32 = 2;
 const LOG_PRIORITY: i32 = 1;
 /// Connections shorter than this may be flapping, so not every one is logged.
-const BRIEF: Duration = Duration::from_secs(1);
+const SHORT_LIVED: Duration = Duration::from_secs(1);
 /// The close reason after a certificate renewal.
-pub(super) const NEWLY_SHOWN: &str = "reconnecting with a new certificate";
+pub(super) const RENEWAL_REASON: &str = "reconnecting with a new certificate";
 /// Limit on the distinct connection errors that are remembered to avoid logging them repeatedly.
-const TROUBLES_MAX: usize = 8;
+const LOGGED_ERRORS_MAX: usize = 8;
 
 /// Accepted connections waiting for the link's task. It fills up only if a peer redials faster than the task takes them.
 pub(super) type Inbox = mpsc::Receiver<Established>;
@@ -42,7 +42,7 @@ const INBOX_LEN: usize = 4;
 
 /// The desired state of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Aim {
+pub(super) enum LinkTarget {
     /// A peer, to be dialled at any of these addresses.
     Peer(Arc<[Arc<str>]>),
     /// A node that dialled in but is not a configured peer.
@@ -54,7 +54,7 @@ pub(super) enum Aim {
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) peer: u64,
-    pub(super) aim: watch::Sender<Aim>,
+    pub(super) target: watch::Sender<LinkTarget>,
     urgent: SendQueue,
     log: SendQueue,
     current: Mutex<Option<(Connection, Rival)>>,
@@ -63,19 +63,19 @@ pub(crate) struct Link {
     /// The connection (by stable id) and time of the latest snapshot delivery.
     pub(super) delivered: Mutex<Option<(usize, Instant)>>,
     /// The rate limit for log frames after that snapshot.
-    pub(super) log_pace: Mutex<Option<Pace>>,
+    pub(super) log_pace: Mutex<Option<RateLimit>>,
     /// The connection errors logged since the last established connection.
-    troubles: Mutex<Vec<String>>,
+    failures: Mutex<Vec<String>>,
     /// The number of consecutive short-lived connections.
     brief: AtomicU32,
 }
 
 impl Link {
-    pub(super) fn new(peer: u64, aim: Aim, limits: &Limits) -> (Arc<Self>, Inbox) {
+    pub(super) fn new(peer: u64, target: LinkTarget, limits: &Limits) -> (Arc<Self>, Inbox) {
         let (accepted, inbox) = mpsc::channel(INBOX_LEN);
         let link = Link {
             peer,
-            aim: watch::Sender::new(aim),
+            target: watch::Sender::new(target),
             urgent: SendQueue::new(Bounds { queue: limits.urgent_queue, frame: limits.urgent_frame }),
             log: SendQueue::new(Bounds { queue: limits.log_queue, frame: limits.log_frame }),
             current: Mutex::new(None),
@@ -83,7 +83,7 @@ impl Link {
             sending_snapshot: AtomicBool::new(false),
             delivered: Mutex::default(),
             log_pace: Mutex::default(),
-            troubles: Mutex::default(),
+            failures: Mutex::default(),
             brief: AtomicU32::new(0),
         };
         (Arc::new(link), inbox)
@@ -101,48 +101,48 @@ impl Link {
     }
 
     /// The process at the other end of the open connection, if any.
-    pub(super) fn standing(&self) -> Option<Rival> {
+    pub(super) fn connected_process(&self) -> Option<Rival> {
         let current = lock(&self.current);
         current
             .as_ref()
             .filter(|(connection, _)| connection.close_reason().is_none())
-            .map(|(_, who)| who.clone())
+            .map(|(_, process)| process.clone())
     }
 
     /// The peer's addresses as they were given.
     pub(super) fn addresses(&self) -> Arc<[Arc<str>]> {
-        match &*self.aim.borrow() {
-            Aim::Peer(addresses) => addresses.clone(),
-            Aim::Guest | Aim::Gone => Arc::default(),
+        match &*self.target.borrow() {
+            LinkTarget::Peer(addresses) => addresses.clone(),
+            LinkTarget::Guest | LinkTarget::Gone => Arc::default(),
         }
     }
 
     /// Logs a connection error. Each distinct error is logged once until a connection is established.
-    pub(super) fn note_trouble(&self, trouble: String) {
-        let mut troubles = lock(&self.troubles);
-        if troubles.contains(&trouble) {
+    pub(super) fn log_connection_error(&self, failure: String) {
+        let mut failures = lock(&self.failures);
+        if failures.contains(&failure) {
             return;
         }
         tracing::warn!(
             peer = self.peer,
             addr = %self.addresses().join(", "),
-            trouble,
+            failure,
             "no connection to peer"
         );
-        if troubles.len() == TROUBLES_MAX {
-            troubles.remove(0);
+        if failures.len() == LOGGED_ERRORS_MAX {
+            failures.remove(0);
         }
-        troubles.push(trouble);
+        failures.push(failure);
     }
 
     /// Whether to log a connect or disconnect. Of consecutive short-lived connections, only the 1st, 2nd, 4th, 8th ...
-    fn is_news(&self) -> bool {
+    fn should_log_change(&self) -> bool {
         let brief = self.brief.load(Ordering::Relaxed);
         brief == 0 || brief.is_power_of_two()
     }
 
-    fn lasted(&self, time: Duration) {
-        let brief = if time < BRIEF { self.brief.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
+    fn record_duration(&self, time: Duration) {
+        let brief = if time < SHORT_LIVED { self.brief.load(Ordering::Relaxed).saturating_add(1) } else { 0 };
         self.brief.store(brief, Ordering::Relaxed);
     }
 
@@ -153,11 +153,11 @@ impl Link {
         pace.as_mut().map(|pace| pace.sent(Instant::now(), bytes))
     }
 
-    fn open(&self, connection: &Connection, who: Rival) {
+    fn open(&self, connection: &Connection, process: Rival) {
         self.urgent.open();
         self.log.open();
-        *lock(&self.current) = Some((connection.clone(), who));
-        lock(&self.troubles).clear();
+        *lock(&self.current) = Some((connection.clone(), process));
+        lock(&self.failures).clear();
     }
 
     fn close(&self) {
@@ -171,7 +171,7 @@ impl Link {
 /// Keeps one peer connected, reconnecting as needed, until the transport stops or the link is no longer wanted.
 pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) {
     let (mut next, mut rivals, mut elsewhere) = (None, Rivals::default(), None);
-    let mut pauses = Pauses::new(&shared, link.peer);
+    let mut pauses = DialBackoff::new(&shared, link.peer);
     while !shared.tasks.is_stopping() {
         let established = match next.take() {
             Some(established) => Some(established),
@@ -183,9 +183,9 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
             }
             continue;
         };
-        let (connection, current) = (established.connection.clone(), established.who());
-        note_address(&link, current.addr, &mut elsewhere);
-        next = carry(&shared, &link, established, &mut inbox).await;
+        let (connection, current) = (established.connection.clone(), established.process());
+        log_unlisted_address(&link, current.addr, &mut elsewhere);
+        next = serve_connection(&shared, &link, established, &mut inbox).await;
         // A replacement that this side did not dial means that a second process runs as this node: keep backing off.
         if !stream::was_replaced(&connection) {
             pauses.reset();
@@ -194,8 +194,8 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
             rivals.ended();
             continue;
         };
-        if let Some(both) = rivals.replace(current, &newer.who(), Instant::now()) {
-            shared.counters.rivals.add_one();
+        if let Some(both) = rivals.replace(current, &newer.process(), Instant::now()) {
+            shared.counters.rivals.increment();
             shared.handler.rivals(link.peer, both);
         }
     }
@@ -206,18 +206,20 @@ async fn connect(
     shared: &Shared,
     link: &Link,
     inbox: &mut Inbox,
-    pauses: &mut Pauses,
+    pauses: &mut DialBackoff,
 ) -> Option<Established> {
-    let mut aim = link.aim.subscribe();
+    let mut target = link.target.subscribe();
     let dials = shared.node < link.peer || shared.handler.members_may_change();
     while !shared.tasks.is_stopping() {
-        let Aim::Peer(addresses) = aim.borrow_and_update().clone() else { return inbox.try_recv().ok() };
+        let LinkTarget::Peer(addresses) = target.borrow_and_update().clone() else {
+            return inbox.try_recv().ok();
+        };
         tokio::select! {
             // Poll the dial first: once it succeeds the other side considers itself connected, so it must not be dropped.
             biased;
-            established = dial::until_connected(shared, link, &addresses, pauses), if dials => return Some(established),
+            established = dial::dial_until_connected(shared, link, &addresses, pauses), if dials => return Some(established),
             accepted = inbox.recv() => return accepted,
-            _ = aim.changed() => pauses.hurry(),
+            _ = target.changed() => pauses.hurry(),
             () = shared.tasks.stopping() => {}
         }
     }
@@ -225,11 +227,11 @@ async fn connect(
 }
 
 /// Logs a peer that connects from an unlisted address: it has moved, or is behind something like a NAT.
-fn note_address(link: &Link, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
+fn log_unlisted_address(link: &Link, from: SocketAddr, elsewhere: &mut Option<IpAddr>) {
     let addresses = link.addresses();
     // A host name may resolve to any address, so only IP addresses are compared.
     let listed: Option<Vec<SocketAddr>> = addresses.iter().map(|address| address.parse().ok()).collect();
-    if listed.is_some_and(|listed| has_moved(&listed, from, elsewhere)) && link.is_news() {
+    if listed.is_some_and(|listed| has_moved(&listed, from, elsewhere)) && link.should_log_change() {
         let listed = addresses.join(", ");
         tracing::info!(peer = link.peer, %from, listed, "a member connects from an address other than its configured one");
     }
@@ -243,43 +245,43 @@ fn has_moved(listed: &[SocketAddr], from: SocketAddr, elsewhere: &mut Option<IpA
 }
 
 /// Serves one connection until it closes. Returns the newer connection that replaced it, if any.
-async fn carry(
+async fn serve_connection(
     shared: &Arc<Shared>,
     link: &Arc<Link>,
     established: Established,
     inbox: &mut Inbox,
 ) -> Option<Established> {
-    let (peer, began, who) = (link.peer, Instant::now(), established.who());
-    let Established { connection, send, frames, hello, by_smaller, shown } = established;
-    shared.counters.peer_connections.add_one();
-    if link.is_news() {
-        tracing::info!(peer, addr = %who.addr, "peer connected");
+    let (peer, began, process) = (link.peer, Instant::now(), established.process());
+    let Established { connection, send, frames, hello, dialled_by_smaller_id, presented } = established;
+    shared.counters.peer_connections.increment();
+    if link.should_log_change() {
+        tracing::info!(peer, addr = %process.addr, "peer connected");
     }
-    link.open(&connection, who.clone());
+    link.open(&connection, process.clone());
     // A renewal closes only established connections, so it missed one that was still in its handshake.
-    if shared.trust.shown() != shown {
-        stream::close(&connection, CloseCode::Done, NEWLY_SHOWN);
+    if shared.trust.presented_certificate() != presented {
+        stream::close(&connection, CloseCode::Done, RENEWAL_REASON);
     }
-    shared.handler.connected(peer, who.addr, hello);
+    shared.handler.connected(peer, process.addr, hello);
 
     let mut streams = spawn_streams(shared, link, &connection, send, frames);
-    let mut aim = link.aim.subscribe();
+    let mut target = link.target.subscribe();
     let newer = loop {
         tokio::select! {
             _ = connection.closed() => break None,
             error = first_error(&mut streams) => {
-                end(shared, &connection, &error);
+                close_after_error(shared, &connection, &error);
                 break None;
             }
-            Some(newer) = inbox.recv() => match may_replace(shared, peer, (&who, by_smaller), &newer) {
+            Some(newer) = inbox.recv() => match may_replace(shared, peer, (&process, dialled_by_smaller_id), &newer) {
                 Ok(()) => break Some(newer),
-                Err((code, words)) => stream::close(&newer.connection, code, &words),
+                Err((code, reason)) => stream::close(&newer.connection, code, &reason),
             },
-            () = gone(&mut aim) => {
+            () = wait_until_removed(&mut target) => {
                 stream::close(&connection, CloseCode::Done, &format!("no longer a peer of node {}", shared.node));
                 break None;
             }
-            distrust = shared.trust.lost(&connection) => {
+            distrust = shared.trust.wait_until_untrusted(&connection) => {
                 stream::close(&connection, CloseCode::Refused, &distrust.to_string());
                 break None;
             }
@@ -287,17 +289,17 @@ async fn carry(
     };
 
     if newer.is_some() {
-        shared.counters.peer_replaced.add_one();
+        shared.counters.peer_replaced.increment();
         stream::close(&connection, CloseCode::Replaced, "replaced by a newer connection");
     }
     link.close();
     // Stop all readers before the next connection starts, so that no old frame is delivered after a new one.
     streams.shutdown().await;
     let reason = connection.close_reason().map(|error| stream::reason(&error)).unwrap_or_default();
-    if link.is_news() {
+    if link.should_log_change() {
         tracing::info!(peer, reason, "peer disconnected");
     }
-    link.lasted(began.elapsed());
+    link.record_duration(began.elapsed());
     let _nothing_to_refuse = shared.handler.event(Event::Disconnected { peer });
     newer
 }
@@ -307,29 +309,29 @@ async fn carry(
 fn may_replace(
     shared: &Shared,
     peer: u64,
-    (standing, by_smaller): (&Rival, bool),
+    (current_process, dialled_by_smaller_id): (&Rival, bool),
     newer: &Established,
 ) -> Result<(), (CloseCode, String)> {
-    match shared.handler.is_another(peer, standing, &newer.who()) {
-        Err(words) => Err((CloseCode::Refused, words)),
+    match shared.handler.is_another(peer, current_process, &newer.process()) {
+        Err(reason) => Err((CloseCode::Refused, reason)),
         // Both sides see both connections, perhaps in different orders, and must keep the same one.
-        Ok(false) if by_smaller && !newer.by_smaller => {
+        Ok(false) if dialled_by_smaller_id && !newer.dialled_by_smaller_id => {
             Err((CloseCode::Replaced, "both nodes dialled at once, and the other connection is kept".into()))
         }
         Ok(_) => Ok(()),
     }
 }
 
-async fn gone(aim: &mut watch::Receiver<Aim>) {
+async fn wait_until_removed(target: &mut watch::Receiver<LinkTarget>) {
     // Cannot fail: the link owns the sender.
-    let _ = aim.wait_for(|aim| *aim == Aim::Gone).await;
+    let _ = target.wait_for(|target| *target == LinkTarget::Gone).await;
 }
 
 /// Closes the connection after a stream error. Only a malformed frame is logged.
-fn end(shared: &Shared, connection: &Connection, error: &StreamError) {
+fn close_after_error(shared: &Shared, connection: &Connection, error: &StreamError) {
     match error {
         fault @ (StreamError::Frame(_) | StreamError::Content(_)) => {
-            if shared.counters.malformed.add_one_worth_a_line() {
+            if shared.counters.malformed.increment_and_should_log() {
                 tracing::warn!(addr = %connection.remote_address(), %fault, "malformed frame from peer");
             }
             stream::close(connection, CloseCode::Malformed, &fault.to_string());
@@ -386,7 +388,7 @@ async fn write_log(link: Arc<Link>, connection: Connection) -> Result<(), Stream
     let _ = send.set_priority(LOG_PRIORITY);
     let mut pause = None;
     loop {
-        let most = if pause.is_some() { PIECE } else { STREAM_WINDOW as usize };
+        let most = if pause.is_some() { WRITE_BYTES } else { STREAM_WINDOW as usize };
         let mut chunks = link.log.take_up_to(most).await;
         let bytes = chunks.iter().map(|chunk| chunk.len() as u64).sum();
         send.write_all_chunks(&mut chunks).await?;

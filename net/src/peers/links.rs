@@ -6,7 +6,7 @@ use std::sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use super::Shared;
 use super::greet::Established;
-use super::link::{self, Aim, Inbox, Link};
+use super::link::{self, Inbox, Link, LinkTarget};
 
 /// With this many links, a node refuses connections from further nodes that are not its peers.
 const LINKS_MAX: usize = 64;
@@ -25,7 +25,7 @@ impl Links {
     }
 
     pub(super) fn is_connected_at(&self, addr: SocketAddr) -> bool {
-        self.read().values().any(|link| link.standing().is_some_and(|who| who.addr == addr))
+        self.read().values().any(|link| link.connected_process().is_some_and(|process| process.addr == addr))
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<Link>>> {
@@ -39,21 +39,22 @@ impl Shared {
         peers.remove(&self.node);
         let mut links = self.links.write();
         for link in links.values().filter(|link| !peers.contains_key(&link.peer)) {
-            link.aim.send_if_modified(|aim| match aim {
-                Aim::Peer(_) => {
-                    *aim = Aim::Gone;
+            link.target.send_if_modified(|target| match target {
+                LinkTarget::Peer(_) => {
+                    *target = LinkTarget::Gone;
                     true
                 }
-                Aim::Guest | Aim::Gone => false,
+                LinkTarget::Guest | LinkTarget::Gone => false,
             });
         }
         for (peer, addresses) in peers {
-            let aim = Aim::Peer(addresses.into());
+            let target = LinkTarget::Peer(addresses.into());
             match links.get(&peer) {
                 Some(link) => {
-                    link.aim.send_if_modified(|before| std::mem::replace(before, aim.clone()) != aim);
+                    link.target
+                        .send_if_modified(|before| std::mem::replace(before, target.clone()) != target);
                 }
-                None => drop(self.begin(&mut links, peer, aim)),
+                None => drop(self.begin(&mut links, peer, target)),
             }
         }
     }
@@ -62,20 +63,25 @@ impl Shared {
     ///
     /// # Errors
     /// Why the connection is refused.
-    pub(super) fn take_in(self: &Arc<Self>, peer: u64, established: Established) -> Result<(), String> {
+    pub(super) fn hand_to_link(self: &Arc<Self>, peer: u64, established: Established) -> Result<(), String> {
         let mut links = self.links.write();
         let link = match links.get(&peer) {
             Some(link) => link.clone(),
             None if links.len() >= LINKS_MAX => {
                 return Err(format!("node {} has {LINKS_MAX} links already", self.node));
             }
-            None => self.begin(&mut links, peer, Aim::Guest),
+            None => self.begin(&mut links, peer, LinkTarget::Guest),
         };
         link.accepted.try_send(established).map_err(|_| "too many connections at once".into())
     }
 
-    fn begin(self: &Arc<Self>, links: &mut BTreeMap<u64, Arc<Link>>, peer: u64, aim: Aim) -> Arc<Link> {
-        let (link, inbox) = Link::new(peer, aim, &self.limits);
+    fn begin(
+        self: &Arc<Self>,
+        links: &mut BTreeMap<u64, Arc<Link>>,
+        peer: u64,
+        target: LinkTarget,
+    ) -> Arc<Link> {
+        let (link, inbox) = Link::new(peer, target, &self.limits);
         links.insert(peer, link.clone());
         self.tasks.spawn("link", link::run(self.clone(), link.clone(), inbox));
         link
@@ -84,14 +90,14 @@ impl Shared {
     /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
     pub(super) fn forget(&self, link: &Link, inbox: &Inbox) -> bool {
         let mut links = self.links.write();
-        if matches!(*link.aim.borrow(), Aim::Peer(_)) {
+        if matches!(*link.target.borrow(), LinkTarget::Peer(_)) {
             return false;
         }
         if inbox.is_empty() {
             links.remove(&link.peer);
             return true;
         }
-        link.aim.send_replace(Aim::Guest);
+        link.target.send_replace(LinkTarget::Guest);
         false
     }
 }

@@ -32,7 +32,7 @@ use quinn::Endpoint;
 use tokio::runtime::Handle;
 use tokio::sync::Semaphore;
 
-use crate::endpoint::{self, Bound};
+use crate::endpoint::{self, BoundSocket};
 #[cfg(doc)]
 use crate::identity::Certified;
 use crate::identity::{Fingerprint, Identity, Role};
@@ -79,7 +79,7 @@ pub enum StartError {
     #[error("this node's identity (certificate, key and CA) cannot be used for TLS")]
     Identity(#[from] TlsError),
     /// The address cannot be listened on. Free it or choose another.
-    #[error("cannot listen on {addr}{}", advice(.source))]
+    #[error("cannot listen on {addr}{}", bind_error_advice(.source))]
     Bind {
         /// The address.
         addr: SocketAddr,
@@ -95,7 +95,7 @@ pub enum RenewError {
     /// These connected members would no longer be trusted. Give them new certificates first.
     #[error(
         "{} connected with a certificate from a CA that the new ca.pem lacks: give every member a new certificate first",
-        nodes(.0)
+        describe_nodes(.0)
     )]
     Strangers(Vec<u64>),
     /// The identity's certificate, key and CAs do not match.
@@ -103,13 +103,13 @@ pub enum RenewError {
     Identity(#[from] TlsError),
 }
 
-fn nodes(ids: &[u64]) -> String {
+fn describe_nodes(ids: &[u64]) -> String {
     let ids: Vec<String> = ids.iter().map(u64::to_string).collect();
     if ids.len() == 1 { format!("node {} is", ids.join("")) } else { format!("nodes {} are", ids.join(", ")) }
 }
 
 /// A hint on the likely cause of a bind error.
-fn advice(error: &std::io::Error) -> &'static str {
+fn bind_error_advice(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ErrorKind::AddrInUse => "; is another node running there?",
         ErrorKind::AddrNotAvailable => {
@@ -124,19 +124,21 @@ fn advice(error: &std::io::Error) -> &'static str {
 #[derive(Debug)]
 pub struct Port {
     /// `None`: see [`Port::offline`].
-    bound: Option<Bound>,
+    bound: Option<BoundSocket>,
 }
 
 impl Port {
-    /// Binds `listen`. `patience` is the timeout for a process or transport that holds the address to release it.
+    /// Binds `listen`. `timeout` is the timeout for a process or transport that holds the address to release it.
     ///
     /// # Errors
     /// [`StartError::Bind`].
     ///
     /// # Panics
     /// Outside a tokio runtime with time and I/O enabled. Panicking here is better than later, when something depends on them.
-    pub async fn bind(listen: SocketAddr, limits: &Limits, patience: Duration) -> Result<Self, StartError> {
-        let bound = Bound::patiently(listen, limits.socket_buffer, patience).await.and_then(Bound::proven);
+    pub async fn bind(listen: SocketAddr, limits: &Limits, timeout: Duration) -> Result<Self, StartError> {
+        let bound = BoundSocket::bind_with_retries(listen, limits.socket_buffer, timeout)
+            .await
+            .and_then(BoundSocket::check_runtime);
         bound
             .map(|bound| Self { bound: Some(bound) })
             .map_err(|source| StartError::Bind { addr: listen, source })
@@ -209,7 +211,7 @@ impl Peers {
         runtime: &Handle,
     ) -> Result<Self, StartError> {
         config.limits.validate()?;
-        let bound = Bound::blocking(config.listen, config.limits.socket_buffer)
+        let bound = BoundSocket::blocking(config.listen, config.limits.socket_buffer)
             .map_err(|source| StartError::Bind { addr: config.listen, source })?;
         Self::start_on(Port { bound: Some(bound) }, config, handler, clients, on_dead, runtime)
     }
@@ -236,7 +238,7 @@ impl Peers {
         let dial_config = tls::client_config(&config.identity, tls::Alpn::Peer, &config.limits, local)?;
         let dead = |source| StartError::Bind { addr: config.listen, source };
         let endpoint = match port.bound {
-            Some(bound) => bound.forget_stale().and_then(|()| {
+            Some(bound) => bound.drop_stale_packets().and_then(|()| {
                 endpoint::open(bound, &config.identity, Some(server_config), &config.limits, &tasks)
             }),
             None => endpoint::open_offline(&config.identity, &tasks),
@@ -279,7 +281,7 @@ impl Peers {
         let links: Vec<_> = links.read().values().cloned().collect();
         let connections = || links.iter().filter_map(|link| link.connection());
         // Only members can block a renewal. Another node's connection is simply closed.
-        let members = links.iter().filter(|link| matches!(*link.aim.borrow(), link::Aim::Peer(_)));
+        let members = links.iter().filter(|link| matches!(*link.target.borrow(), link::LinkTarget::Peer(_)));
         let is_stranger = |connection| trust::check(identity, &connection).is_err();
         let strangers: Vec<u64> =
             members.filter(|link| link.connection().is_some_and(is_stranger)).map(|link| link.peer).collect();
@@ -291,7 +293,7 @@ impl Peers {
         endpoint.set_server_config(Some(server_config));
         *lock(dial_config) = dialling;
         if trust.renew(identity) {
-            let close = |connection| stream::close(&connection, CloseCode::Done, link::NEWLY_SHOWN);
+            let close = |connection| stream::close(&connection, CloseCode::Done, link::RENEWAL_REASON);
             connections().for_each(close);
         }
         Ok(())
@@ -346,17 +348,17 @@ impl Peers {
     /// Dials these addresses to discover nodes, once a second while no peer is connected or [`PeerHandler::seeks_peers`] is true.
     /// A node that responds is admitted as if it had dialled in. Never blocks, may be called from any thread.
     pub fn seek(&self, addresses: Vec<Arc<str>>) {
-        self.seek_after(dial::SEEK_PAUSE, addresses);
+        self.seek_after(dial::DISCOVERY_INTERVAL, addresses);
     }
 
-    /// As [`seek`](Self::seek), without the pause before the first dial.
+    /// As [`discover`](Self::discover), without the pause before the first dial.
     pub fn seek_at_once(&self, addresses: Vec<Arc<str>>) {
         self.seek_after(Duration::ZERO, addresses);
     }
 
     fn seek_after(&self, pause: Duration, addresses: Vec<Arc<str>>) {
         for address in addresses {
-            self.shared.tasks.spawn("seek", dial::seek(self.shared.clone(), address, pause));
+            self.shared.tasks.spawn("seek", dial::discover(self.shared.clone(), address, pause));
         }
     }
 
@@ -374,8 +376,8 @@ impl Peers {
         };
         match queued {
             Ok(()) => return true,
-            Err(Rejected::Closed) => counters.dropped_unconnected.add_one(),
-            Err(Rejected::Full) => counters.dropped_full.add_one(),
+            Err(Rejected::Closed) => counters.dropped_unconnected.increment(),
+            Err(Rejected::Full) => counters.dropped_full.increment(),
         }
         false
     }
@@ -418,7 +420,7 @@ impl Peers {
 
     /// The remote address of `peer`, if it is connected.
     pub fn address(&self, peer: u64) -> Option<SocketAddr> {
-        self.shared.links.get(peer)?.standing().map(|who| who.addr)
+        self.shared.links.get(peer)?.connected_process().map(|process| process.addr)
     }
 
     /// The address that is listened on.

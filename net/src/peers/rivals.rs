@@ -6,25 +6,26 @@ use std::time::{Duration, Instant};
 use super::Rival;
 
 /// Minimum interval between two reports of rivals.
-const PAUSE: Duration = Duration::from_secs(60);
+const REPORT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Tracks the process whose connection was replaced last.
 #[derive(Debug, Default)]
 pub(super) struct Rivals {
     replaced: Option<Rival>,
-    said: Option<Instant>,
+    reported_at: Option<Instant>,
 }
 
 impl Rivals {
-    /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per `PAUSE`.
+    /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per `REPORT_INTERVAL`.
     pub(super) fn replace(&mut self, older: Rival, newer: &Rival, now: Instant) -> Option<[Rival; 2]> {
         let returned = older != *newer && self.replaced.as_ref() == Some(newer);
         self.replaced = Some(older.clone());
-        let due = self.said.is_none_or(|said| now.duration_since(said) >= PAUSE);
+        let due =
+            self.reported_at.is_none_or(|reported_at| now.duration_since(reported_at) >= REPORT_INTERVAL);
         if !returned || !due {
             return None;
         }
-        self.said = Some(now);
+        self.reported_at = Some(now);
         Some([older, newer.clone()])
     }
 
@@ -53,7 +54,7 @@ mod tests {
             assert_eq!(rivals.replace(one.clone(), &other, now), None, "said a moment ago");
             assert_eq!(rivals.replace(other.clone(), &one, now), None, "said a moment ago");
         }
-        assert!(rivals.replace(one, &other, began + PAUSE).is_some());
+        assert!(rivals.replace(one, &other, began + REPORT_INTERVAL).is_some());
     }
 
     #[test]

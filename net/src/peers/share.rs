@@ -9,25 +9,25 @@ use std::time::{Duration, Instant};
 use crate::tls::STREAM_WINDOW;
 
 /// Bytes written to a stream between two pauses: few enough not to delay other traffic, enough to be efficient.
-pub(super) const PIECE: usize = 64 * 1024;
+pub(super) const WRITE_BYTES: usize = 64 * 1024;
 /// The fraction of the probed bandwidth to use. A probe underestimates the real bandwidth by about 5 %.
-const SHARE: f64 = 0.85;
+const BANDWIDTH_SHARE: f64 = 0.85;
 /// Maximum bytes in flight on a stream.
-const UNDER_WAY: u64 = STREAM_WINDOW as u64;
+const IN_FLIGHT_BYTES_MAX: u64 = STREAM_WINDOW as u64;
 /// The minimum duration and the minimum bytes of a probe.
-const PROBE: (Duration, u64) = (Duration::from_millis(60), 4 * UNDER_WAY);
+const PROBE: (Duration, u64) = (Duration::from_millis(60), 4 * IN_FLIGHT_BYTES_MAX);
 /// Interval between two probes, and therefore a snapshot's longest pause.
-const PACED: Duration = Duration::from_secs(2);
+const PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How long the log keeps the snapshot's rate limit at most. The rate is not probed again: the log may have little to send.
-const BEHIND: Duration = Duration::from_secs(30);
+const LOG_LIMIT_DURATION_MAX: Duration = Duration::from_secs(30);
 /// A rate limit that caused no pause for this long is lifted: the member has caught up, and commits may depend on it.
-const ABREAST: Duration = Duration::from_secs(3);
+const IDLE_LIMIT_EXPIRY: Duration = Duration::from_secs(3);
 /// The most lost time that is made up for: timers fire about this late.
-const SLACK: Duration = Duration::from_millis(4);
+const TIMER_SLACK: Duration = Duration::from_millis(4);
 
 /// A temporary rate limit, in bytes per second.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Pace {
+pub(super) struct RateLimit {
     rate: f64,
     next: Instant,
     until: Instant,
@@ -35,14 +35,14 @@ pub(super) struct Pace {
     held: Instant,
 }
 
-impl Pace {
+impl RateLimit {
     pub(super) fn is_over(&self, now: Instant) -> bool {
-        now >= self.until.min(self.held + ABREAST)
+        now >= self.until.min(self.held + IDLE_LIMIT_EXPIRY)
     }
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
     pub(super) fn sent(&mut self, now: Instant, bytes: u64) -> Duration {
-        let lost = (now - self.next).saturating_sub(SLACK);
+        let lost = (now - self.next).saturating_sub(TIMER_SLACK);
         self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
         if self.next > now {
             self.held = self.next;
@@ -52,7 +52,7 @@ impl Pace {
 }
 
 /// The rate limiter of one snapshot transfer, which alternates between probing and pacing.
-pub(super) struct Share {
+pub(super) struct SnapshotThrottle {
     phase: Phase,
     /// Lower bounds on the bandwidth (bytes per second) from the latest probes. The best is used: any may have hit a slow fsync.
     probes: [Option<f64>; 3],
@@ -61,15 +61,15 @@ pub(super) struct Share {
 enum Phase {
     Offered,
     Probing { since: Instant, bytes: u64 },
-    Paced(Pace),
+    Paced(RateLimit),
 }
 
-impl Share {
+impl SnapshotThrottle {
     pub(super) fn new() -> Self {
         Self { phase: Phase::Offered, probes: [None; 3] }
     }
 
-    /// As [`Pace::sent`].
+    /// As [`RateLimit::sent`].
     pub(super) fn sent(&mut self, now: Instant, bytes: u64) -> Duration {
         match &mut self.phase {
             Phase::Paced(pace) if !pace.is_over(now) => return pace.sent(now, bytes),
@@ -78,12 +78,12 @@ impl Share {
                 *taken += bytes;
                 if now - *since >= PROBE.0 && *taken >= PROBE.1 {
                     // Count only bytes that have certainly arrived: an overestimate would last for three probes.
-                    let carried = (*taken - UNDER_WAY) as f64 / (now - *since).as_secs_f64();
+                    let carried = (*taken - IN_FLIGHT_BYTES_MAX) as f64 / (now - *since).as_secs_f64();
                     self.probes.rotate_right(1);
                     self.probes[0] = Some(carried);
-                    let mut pace = self.pace(now, PACED);
+                    let mut pace = self.pace(now, PROBE_INTERVAL);
                     // The probe's own queue drains first.
-                    let pause = pace.sent(now, UNDER_WAY);
+                    let pause = pace.sent(now, IN_FLIGHT_BYTES_MAX);
                     self.phase = Phase::Paced(pace);
                     return pause;
                 }
@@ -93,13 +93,13 @@ impl Share {
     }
 
     /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
-    pub(super) fn for_log(&self, now: Instant) -> Option<Pace> {
-        self.probes.iter().all(Option::is_some).then(|| self.pace(now, BEHIND))
+    pub(super) fn for_log(&self, now: Instant) -> Option<RateLimit> {
+        self.probes.iter().all(Option::is_some).then(|| self.pace(now, LOG_LIMIT_DURATION_MAX))
     }
 
-    fn pace(&self, now: Instant, lasts: Duration) -> Pace {
+    fn pace(&self, now: Instant, lasts: Duration) -> RateLimit {
         let carried = self.probes.into_iter().flatten().fold(1.0, f64::max);
-        Pace { rate: carried * SHARE, next: now, until: now + lasts, held: now }
+        RateLimit { rate: carried * BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
     }
 }
 
@@ -109,14 +109,14 @@ mod tests {
 
     use super::*;
 
-    const CHUNK: u64 = PIECE as u64;
+    const CHUNK: u64 = WRITE_BYTES as u64;
 
     /// A minute on a link whose bytes a second follow from the time: for how much of it the link is busy, and for how
     /// much more than two chunks wait for it. `read` says when the receiver takes what has arrived at some time.
     fn minute_with(rate: impl Fn(f64) -> f64, read: impl Fn(f64) -> f64) -> (f64, f64) {
-        let (begun, mut share) = (Instant::now(), Share::new());
+        let (begun, mut share) = (Instant::now(), SnapshotThrottle::new());
         let (mut now, mut free, mut busy, mut queued) = (0.0_f64, 0.0_f64, 0.0, 0.0);
-        let mut window = VecDeque::from(vec![0.0; (UNDER_WAY / CHUNK) as usize]);
+        let mut window = VecDeque::from(vec![0.0; (IN_FLIGHT_BYTES_MAX / CHUNK) as usize]);
         while now < 60.0 {
             now = now.max(window.pop_front().unwrap());
             let takes = CHUNK as f64 / rate(now);
@@ -125,7 +125,7 @@ mod tests {
             busy += takes;
             queued += if free - now > 2.0 * takes { takes } else { 0.0 };
             let pause = share.sent(begun + Duration::from_secs_f64(now), CHUNK);
-            assert!(pause <= PACED);
+            assert!(pause <= PROBE_INTERVAL);
             now += pause.as_secs_f64();
         }
         (busy / free, queued / free)
@@ -162,13 +162,13 @@ mod tests {
 
     #[test]
     fn the_log_keeps_the_pace_of_a_long_snapshot_for_a_while() {
-        let (mut now, mut share) = (Instant::now(), Share::new());
+        let (mut now, mut share) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
         while share.for_log(now).is_none() {
             // 64 MiB a second, of which a probe is sure of 48.
             now += share.sent(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
-        assert!(now - begun > 2 * PACED);
+        assert!(now - begun > 2 * PROBE_INTERVAL);
         let mut pace = share.for_log(now).unwrap();
         let pause = pace.sent(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");

@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
 use super::link::Link;
-use super::share::{PIECE, Share};
+use super::share::{SnapshotThrottle, WRITE_BYTES};
 use crate::frame::{Frame, FrameError, SNAPSHOT_ACCEPT, SNAPSHOT_DONE, SNAPSHOT_OFFER, SNAPSHOT_REFUSE};
 use crate::stream::{FrameReader, StreamError, write_frame};
 use crate::supervise::lock;
@@ -31,11 +31,11 @@ const READ_CHUNK: u64 = 1024 * 1024;
 /// Bytes collected before the writer gets them.
 const RECEIVE_CHUNK: usize = 256 * 1024;
 /// Chunks that may wait for the writer.
-const CHUNKS_WAITING: usize = 4;
+const QUEUED_CHUNKS_MAX: usize = 4;
 /// Largest announcement or reason, in bytes.
 const TEXT_MAX: usize = 64 * 1024;
 /// A snapshot this soon after another on the same connection is not rate limited: the log has outrun the first snapshot.
-const OUTRUN: Duration = Duration::from_secs(60);
+const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A snapshot that a peer would like to send.
 #[derive(Clone, Debug)]
@@ -156,14 +156,14 @@ pub(super) fn send(
     let (shared, link) = (shared.clone(), link.clone());
     shared.clone().tasks.spawn("snapshot sender", async move {
         let is_outrun = lock(&link.delivered)
-            .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < OUTRUN);
-        let mut share = (!is_outrun).then(Share::new);
-        let sent = offer(&shared, &connection, announcement, body, share.as_mut(), &mut report).await;
+            .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < REPEAT_INTERVAL);
+        let mut throttle = (!is_outrun).then(SnapshotThrottle::new);
+        let sent = offer(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
         if sent.is_ok() {
             let now = Instant::now();
             *lock(&link.delivered) = Some((connection.stable_id(), now));
-            *lock(&link.log_pace) = share.and_then(|share| share.for_log(now));
-            shared.counters.snapshots_sent.add_one();
+            *lock(&link.log_pace) = throttle.and_then(|throttle| throttle.for_log(now));
+            shared.counters.snapshots_sent.increment();
         }
         // Clear the flag first, so that the `report` callback can start the next transfer.
         link.sending_snapshot.store(false, Ordering::SeqCst);
@@ -177,34 +177,34 @@ async fn offer(
     connection: &Connection,
     announcement: Bytes,
     body: Arc<dyn SnapshotBody>,
-    share: Option<&mut Share>,
+    throttle: Option<&mut SnapshotThrottle>,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
     let stall = shared.limits.snapshot_stall;
-    let opened = timed(stall, connection.open_bi()).await?;
+    let opened = with_stall_timeout(stall, connection.open_bi()).await?;
     let (mut send, recv) = opened.map_err(|error| SnapshotError::Lost(error.to_string()))?;
     // Fails only on a closed stream, which the first write then reports.
     let _ = send.set_priority(PRIORITY);
-    let mut answers = FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, TEXT_MAX);
+    let mut responses = FrameReader::new(recv, SNAPSHOT_ACCEPT..=SNAPSHOT_DONE, TEXT_MAX);
 
-    let mut words = BytesMut::with_capacity(8 + announcement.len());
-    words.put_u64_le(body.length());
-    words.extend_from_slice(&announcement);
-    timed(stall, write_frame(&mut send, SNAPSHOT_OFFER, words.freeze())).await??;
-    let answer = timed(shared.limits.snapshot_verdict, answers.next()).await??;
-    let offset = accepted_offset(answer, body.length())?;
-    send_body(stall, &mut send, &mut answers, body, offset, share, report).await?;
-    match timed(shared.limits.snapshot_verdict, answers.next()).await?? {
+    let mut text = BytesMut::with_capacity(8 + announcement.len());
+    text.put_u64_le(body.length());
+    text.extend_from_slice(&announcement);
+    with_stall_timeout(stall, write_frame(&mut send, SNAPSHOT_OFFER, text.freeze())).await??;
+    let response = with_stall_timeout(shared.limits.snapshot_verdict, responses.next()).await??;
+    let offset = accepted_offset(response, body.length())?;
+    send_body(stall, &mut send, &mut responses, body, offset, throttle, report).await?;
+    match with_stall_timeout(shared.limits.snapshot_verdict, responses.next()).await?? {
         Frame { kind: SNAPSHOT_DONE, .. } => Ok(()),
-        other => Err(refusal(&other)),
+        other => Err(refusal_error(&other)),
     }
 }
 
-fn accepted_offset(answer: Frame, length: u64) -> Result<u64, SnapshotError> {
-    if answer.kind != SNAPSHOT_ACCEPT {
-        return Err(refusal(&answer));
+fn accepted_offset(response: Frame, length: u64) -> Result<u64, SnapshotError> {
+    if response.kind != SNAPSHOT_ACCEPT {
+        return Err(refusal_error(&response));
     }
-    let offset: Option<[u8; 8]> = answer.payload[..].try_into().ok();
+    let offset: Option<[u8; 8]> = response.payload[..].try_into().ok();
     offset
         .map(u64::from_le_bytes)
         .filter(|offset| *offset <= length)
@@ -214,10 +214,10 @@ fn accepted_offset(answer: Frame, length: u64) -> Result<u64, SnapshotError> {
 async fn send_body(
     stall: Duration,
     send: &mut SendStream,
-    answers: &mut FrameReader,
+    responses: &mut FrameReader,
     body: Arc<dyn SnapshotBody>,
     offset: u64,
-    mut share: Option<&mut Share>,
+    mut throttle: Option<&mut SnapshotThrottle>,
     report: &mut Report,
 ) -> Result<(), SnapshotError> {
     let (mut sent, mut piece) = (offset, Bytes::new());
@@ -225,21 +225,22 @@ async fn send_body(
         if piece.is_empty() {
             piece = read(&body, sent).await?;
         }
-        let chunk = piece.split_to(piece.len().min(PIECE));
+        let chunk = piece.split_to(piece.len().min(WRITE_BYTES));
         let length = chunk.len() as u64;
         sent += length;
         tokio::select! {
             biased;
             // Any response before the end of the body is a refusal: the rest need not be sent.
-            answer = answers.next() => return Err(refusal(&answer?)),
-            written = timed(stall, send.write_chunk(chunk)) => match written? {
+            response = responses.next() => return Err(refusal_error(&response?)),
+            written = with_stall_timeout(stall, send.write_chunk(chunk)) => match written? {
                 // A receiver that refuses stops the stream first, so its reason may still be on the way.
-                Err(WriteError::Stopped(_)) => return Err(refusal(&timed(stall, answers.next()).await??)),
+                Err(WriteError::Stopped(_)) => return Err(refusal_error(&with_stall_timeout(stall, responses.next()).await??)),
                 written => written.map_err(StreamError::from)?,
             },
         }
         report(SnapshotReport::Progress { sent });
-        let pause = share.as_mut().map_or(Duration::ZERO, |share| share.sent(Instant::now(), length));
+        let pause =
+            throttle.as_mut().map_or(Duration::ZERO, |throttle| throttle.sent(Instant::now(), length));
         if !pause.is_zero() {
             tokio::time::sleep(pause.min(stall / 4)).await;
         }
@@ -256,20 +257,20 @@ async fn read(body: &Arc<dyn SnapshotBody>, offset: u64) -> Result<Bytes, Snapsh
         Ok(piece) => {
             Err(SnapshotError::Lost(format!("{} bytes were read at {offset}, not {length}", piece.len())))
         }
-        Err(words) => Err(SnapshotError::Lost(words)),
+        Err(text) => Err(SnapshotError::Lost(text)),
     }
 }
 
-fn refusal(answer: &Frame) -> SnapshotError {
-    match answer.kind {
+fn refusal_error(response: &Frame) -> SnapshotError {
+    match response.kind {
         SNAPSHOT_REFUSE => {
-            SnapshotError::Refused(String::from_utf8_lossy(&answer.payload).escape_debug().to_string())
+            SnapshotError::Refused(String::from_utf8_lossy(&response.payload).escape_debug().to_string())
         }
         kind => SnapshotError::Lost(format!("unexpected response of kind {kind}")),
     }
 }
 
-async fn timed<T>(limit: Duration, future: impl Future<Output = T>) -> Result<T, SnapshotError> {
+async fn with_stall_timeout<T>(limit: Duration, future: impl Future<Output = T>) -> Result<T, SnapshotError> {
     tokio::time::timeout(limit, future).await.map_err(|_| SnapshotError::Stalled(limit))
 }
 
@@ -281,28 +282,29 @@ pub(super) async fn receive_all(
 ) -> Result<(), StreamError> {
     loop {
         let (mut send, recv) = connection.accept_bi().await.map_err(|_| StreamError::Ended)?;
-        let (offer, body) = match timed(shared.limits.snapshot_stall, offered(peer, recv)).await {
-            Ok(Ok(offered)) => offered,
-            Ok(Err(error)) if is_malformed(&error) => return Err(error),
-            Ok(Err(error)) => {
-                broke_off(&shared, peer, &error);
-                continue;
-            }
-            Err(error) => {
-                broke_off(&shared, peer, &error);
-                continue;
-            }
-        };
+        let (offer, body) =
+            match with_stall_timeout(shared.limits.snapshot_stall, read_offer(peer, recv)).await {
+                Ok(Ok(offered)) => offered,
+                Ok(Err(error)) if is_malformed(&error) => return Err(error),
+                Ok(Err(error)) => {
+                    count_incomplete_offer(&shared, peer, &error);
+                    continue;
+                }
+                Err(error) => {
+                    count_incomplete_offer(&shared, peer, &error);
+                    continue;
+                }
+            };
         match receive(&shared, offer, &mut send, body).await {
-            Ok(()) => shared.counters.snapshots_received.add_one(),
+            Ok(()) => shared.counters.snapshots_received.increment(),
             Err(SnapshotError::Refused(reason)) => {
-                if shared.counters.snapshots_refused.add_one_worth_a_line() {
+                if shared.counters.snapshots_refused.increment_and_should_log() {
                     tracing::warn!(peer, reason, "snapshot refused");
                 }
-                let mut words = Bytes::from(reason);
-                words.truncate(TEXT_MAX);
+                let mut text = Bytes::from(reason);
+                text.truncate(TEXT_MAX);
                 // The sender may be gone already, in which case it needs no response.
-                let _ = write_frame(&mut send, SNAPSHOT_REFUSE, words).await;
+                let _ = write_frame(&mut send, SNAPSHOT_REFUSE, text).await;
             }
             Err(error) => tracing::info!(peer, %error, "snapshot not received"),
         }
@@ -324,21 +326,21 @@ fn is_malformed(error: &StreamError) -> bool {
 
 /// Counts an incomplete offer: the sender gave up or other traffic starved it, and it will offer again. This can repeat
 /// indefinitely, so logging is rate limited.
-fn broke_off(shared: &Shared, peer: u64, error: &dyn std::fmt::Display) {
-    if shared.counters.snapshots_refused.add_one_worth_a_line() {
+fn count_incomplete_offer(shared: &Shared, peer: u64, error: &dyn std::fmt::Display) {
+    if shared.counters.snapshots_refused.increment_and_should_log() {
         tracing::info!(peer, %error, "snapshot offer interrupted");
     }
 }
 
 /// Reads a peer's offer. Also returns the stream that will carry the body.
-async fn offered(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvStream), StreamError> {
+async fn read_offer(peer: u64, recv: RecvStream) -> Result<(SnapshotOffer, RecvStream), StreamError> {
     let mut frames = FrameReader::new(recv, SNAPSHOT_OFFER..=SNAPSHOT_OFFER, 8 + TEXT_MAX);
-    let mut words = frames.next().await?.payload;
+    let mut text = frames.next().await?.payload;
     let body = frames.into_stream()?;
-    let length = words.split_to(8.min(words.len()));
+    let length = text.split_to(8.min(text.len()));
     let length = length[..].try_into().map(u64::from_le_bytes);
     let length = length.map_err(|_| StreamError::Content("offer without a length".into()))?;
-    Ok((SnapshotOffer { peer, announcement: words, length }, body))
+    Ok((SnapshotOffer { peer, announcement: text, length }, body))
 }
 
 async fn receive(
@@ -348,15 +350,16 @@ async fn receive(
     mut recv: RecvStream,
 ) -> Result<(), SnapshotError> {
     let length = offer.length;
-    let mut writing = Writing::start(shared, offer);
-    let (offset, expects_pauses) = timed(shared.limits.snapshot_verdict, writing.accepted()).await??;
+    let mut writing = SnapshotWriterHandle::start(shared, offer);
+    let (offset, expects_pauses) =
+        with_stall_timeout(shared.limits.snapshot_verdict, writing.accepted()).await??;
     let stall = if expects_pauses { shared.limits.snapshot_verdict } else { shared.limits.snapshot_stall };
     if offset > length {
         return Err(SnapshotError::Refused(format!("offset {offset} of {length} bytes")));
     }
     write_frame(send, SNAPSHOT_ACCEPT, offset.to_le_bytes().to_vec().into()).await?;
     copy_body(stall, &mut recv, length - offset, &mut writing).await?;
-    timed(shared.limits.snapshot_verdict, writing.finish()).await??;
+    with_stall_timeout(shared.limits.snapshot_verdict, writing.finish()).await??;
     write_frame(send, SNAPSHOT_DONE, Bytes::new()).await?;
     // QUIC retransmits the response until the sender has it; an error means that the sender is gone.
     let _ = send.finish();
@@ -368,11 +371,11 @@ async fn copy_body(
     stall: Duration,
     recv: &mut RecvStream,
     mut left: u64,
-    writing: &mut Writing,
+    writing: &mut SnapshotWriterHandle,
 ) -> Result<(), SnapshotError> {
     let mut chunk = BytesMut::with_capacity(RECEIVE_CHUNK);
     loop {
-        let part = timed(stall, recv.read_chunk(RECEIVE_CHUNK - chunk.len(), true))
+        let part = with_stall_timeout(stall, recv.read_chunk(RECEIVE_CHUNK - chunk.len(), true))
             .await?
             .map_err(StreamError::from)?;
         let Some(part) = part else { break };
@@ -381,7 +384,7 @@ async fn copy_body(
             .ok_or_else(|| SnapshotError::Refused("more bytes than were announced".into()))?;
         chunk.extend_from_slice(&part.bytes);
         if chunk.len() >= RECEIVE_CHUNK {
-            timed(stall, writing.chunk(chunk.split().freeze())).await??;
+            with_stall_timeout(stall, writing.chunk(chunk.split().freeze())).await??;
             chunk.reserve(RECEIVE_CHUNK);
         }
     }
@@ -389,32 +392,32 @@ async fn copy_body(
         return Err(SnapshotError::Refused(format!("{left} bytes fewer than were announced")));
     }
     if !chunk.is_empty() {
-        timed(stall, writing.chunk(chunk.freeze())).await??;
+        with_stall_timeout(stall, writing.chunk(chunk.freeze())).await??;
     }
     Ok(())
 }
 
 /// A handle to the writer's thread, fed through a bounded queue. Dropping it early makes the thread drop the writer.
-struct Writing {
+struct SnapshotWriterHandle {
     chunks: Option<mpsc::Sender<Option<Bytes>>>,
     accepted: Option<oneshot::Receiver<(u64, bool)>>,
     verdict: Option<oneshot::Receiver<Result<(), String>>>,
 }
 
-impl Writing {
+impl SnapshotWriterHandle {
     fn start(shared: &Arc<Shared>, offer: SnapshotOffer) -> Self {
-        let (chunks, inbox) = mpsc::channel(CHUNKS_WAITING);
+        let (chunks, inbox) = mpsc::channel(QUEUED_CHUNKS_MAX);
         let (accept, accepted) = oneshot::channel();
         let (judge, verdict) = oneshot::channel();
-        let alarm = shared.tasks.alarm("snapshot writer");
+        let reporter = shared.tasks.panic_reporter("snapshot writer");
         let shared = shared.clone();
         tokio::task::spawn_blocking(move || {
-            let _alarm = alarm;
+            let _reporter = reporter;
             let verdict = write_all(&shared, offer, accept, inbox);
             // The receiving task may be gone.
             let _ = judge.send(verdict);
         });
-        Writing { chunks: Some(chunks), accepted: Some(accepted), verdict: Some(verdict) }
+        SnapshotWriterHandle { chunks: Some(chunks), accepted: Some(accepted), verdict: Some(verdict) }
     }
 
     /// The resume offset, and [`SnapshotWriter::expects_pauses`].
@@ -429,11 +432,11 @@ impl Writing {
     }
 
     async fn chunk(&mut self, bytes: Bytes) -> Result<(), SnapshotError> {
-        self.give(Some(bytes)).await
+        self.send_chunk(Some(bytes)).await
     }
 
     async fn finish(&mut self) -> Result<(), SnapshotError> {
-        self.give(None).await?;
+        self.send_chunk(None).await?;
         match self.verdict.take() {
             Some(verdict) => match verdict.await {
                 Ok(verdict) => verdict.map_err(SnapshotError::Refused),
@@ -443,7 +446,7 @@ impl Writing {
         }
     }
 
-    async fn give(&mut self, chunk: Option<Bytes>) -> Result<(), SnapshotError> {
+    async fn send_chunk(&mut self, chunk: Option<Bytes>) -> Result<(), SnapshotError> {
         let given = match &self.chunks {
             Some(chunks) => chunks.send(chunk).await.is_ok(),
             None => false,

@@ -25,9 +25,9 @@ use std::time::Instant;
 use tokio::net::UdpSocket;
 use tokio::task::{JoinHandle, JoinSet};
 
-use queue::Queue;
-use road::Roads;
-use way::Way;
+use queue::DelayQueue;
+use road::RelayRoutes;
+use way::OneWayLink;
 
 pub use way::{Counts, Weather};
 
@@ -43,7 +43,7 @@ const SOCKET_BUFFER: usize = 1 << 20;
 pub struct Relay {
     address: SocketAddr,
     target: SocketAddr,
-    roads: Arc<Roads>,
+    routes: Arc<RelayRoutes>,
     task: JoinHandle<()>,
 }
 
@@ -55,17 +55,17 @@ impl Relay {
     pub async fn bind(listen: SocketAddr, target: SocketAddr, seed: u64) -> io::Result<Self> {
         let front = Arc::new(socket(listen).await?);
         let address = front.local_addr()?;
-        let roads = Arc::new(Roads::new(seed));
-        let crossing = Crossing {
+        let routes = Arc::new(RelayRoutes::new(seed));
+        let relay_task = RelayTask {
             front,
             target,
-            roads: roads.clone(),
-            queue: Queue::new(),
+            routes: routes.clone(),
+            queue: DelayQueue::new(),
             sources: BTreeMap::new(),
             tasks: JoinSet::new(),
         };
-        let task = tokio::spawn(crossing.run());
-        Ok(Self { address, target, roads, task })
+        let task = tokio::spawn(relay_task.run());
+        Ok(Self { address, target, routes, task })
     }
 
     /// The address that the relay listens on.
@@ -80,34 +80,34 @@ impl Relay {
 
     /// Sets the faults towards the target. Datagrams in flight still arrive.
     pub fn set_there(&self, weather: Weather) {
-        self.roads.usual().there.set(weather);
+        self.routes.default_route().there.set(weather);
     }
 
     /// Sets the faults from the target back to the sources.
     pub fn set_back(&self, weather: Weather) {
-        self.roads.usual().back.set(weather);
+        self.routes.default_route().back.set(weather);
     }
 
     /// Sets the faults of one source, towards the target and back. The default settings no longer apply to that source.
     pub fn set_apart(&self, source: SocketAddr, there: Weather, back: Weather) {
-        let road = self.roads.apart(source);
-        road.there.set(there);
-        road.back.set(back);
+        let route = self.routes.own_route(source);
+        route.there.set(there);
+        route.back.set(back);
     }
 
     /// The default fault settings, towards the target and back.
     pub fn weather(&self) -> (Weather, Weather) {
-        self.roads.usual().weather()
+        self.routes.default_route().weather()
     }
 
     /// The fault settings in effect for one source, towards the target and back.
     pub fn weather_of(&self, source: SocketAddr) -> (Weather, Weather) {
-        self.roads.of(source).weather()
+        self.routes.of(source).weather()
     }
 
     /// The datagram counters over all sources, towards the target and back.
     pub fn counts(&self) -> (Counts, Counts) {
-        self.roads.counts()
+        self.routes.counts()
     }
 }
 
@@ -131,11 +131,11 @@ async fn socket(address: SocketAddr) -> io::Result<UdpSocket> {
 }
 
 /// What the relay's task owns.
-struct Crossing {
+struct RelayTask {
     front: Arc<UdpSocket>,
     target: SocketAddr,
-    roads: Arc<Roads>,
-    queue: Queue,
+    routes: Arc<RelayRoutes>,
+    queue: DelayQueue,
     sources: BTreeMap<SocketAddr, Source>,
     /// The return-path tasks and the delay queue's task, aborted on drop.
     tasks: JoinSet<()>,
@@ -143,12 +143,12 @@ struct Crossing {
 
 struct Source {
     /// The socket from which this source's datagrams are sent to the target.
-    behind: Arc<UdpSocket>,
+    upstream: Arc<UdpSocket>,
     heard: Instant,
     returning: tokio::task::AbortHandle,
 }
 
-impl Crossing {
+impl RelayTask {
     async fn run(mut self) {
         self.tasks.spawn(self.queue.clone().run());
         let mut buffer = vec![0; DATAGRAM_MAX];
@@ -156,37 +156,37 @@ impl Crossing {
             // An error here concerns an earlier datagram, which simply counts as lost.
             let Ok((length, from)) = self.front.recv_from(&mut buffer).await else { continue };
             let Some(datagram) = buffer.get(..length) else { continue };
-            let Ok(behind) = self.behind(from).await else { continue };
-            pass(&self.roads.of(from).there, &self.queue, &behind, self.target, datagram);
+            let Ok(upstream) = self.upstream_socket(from).await else { continue };
+            forward(&self.routes.of(from).there, &self.queue, &upstream, self.target, datagram);
         }
     }
 
     /// The target-facing socket of a source, created on first use.
-    async fn behind(&mut self, from: SocketAddr) -> io::Result<Arc<UdpSocket>> {
+    async fn upstream_socket(&mut self, from: SocketAddr) -> io::Result<Arc<UdpSocket>> {
         if let Some(source) = self.sources.get_mut(&from) {
             source.heard = Instant::now();
-            return Ok(source.behind.clone());
+            return Ok(source.upstream.clone());
         }
-        self.make_room();
+        self.evict_idle_source();
         let any = match self.target.ip() {
             IpAddr::V4(_) => SocketAddr::from(([0; 4], 0)),
             IpAddr::V6(_) => SocketAddr::from(([0u16; 8], 0)),
         };
-        let behind = Arc::new(socket(any).await?);
-        let back = Returning {
-            behind: behind.clone(),
+        let upstream = Arc::new(socket(any).await?);
+        let back = ReturnPath {
+            upstream: upstream.clone(),
             front: self.front.clone(),
             target: self.target,
             source: from,
-            roads: self.roads.clone(),
+            routes: self.routes.clone(),
             queue: self.queue.clone(),
         };
         let returning = self.tasks.spawn(back.run());
-        self.sources.insert(from, Source { behind: behind.clone(), heard: Instant::now(), returning });
-        Ok(behind)
+        self.sources.insert(from, Source { upstream: upstream.clone(), heard: Instant::now(), returning });
+        Ok(upstream)
     }
 
-    fn make_room(&mut self) {
+    fn evict_idle_source(&mut self) {
         // Reap finished tasks.
         while self.tasks.try_join_next().is_some() {}
         if self.sources.len() < SOURCES_MAX {
@@ -200,37 +200,43 @@ impl Crossing {
 }
 
 /// The return path to one source.
-struct Returning {
-    behind: Arc<UdpSocket>,
+struct ReturnPath {
+    upstream: Arc<UdpSocket>,
     front: Arc<UdpSocket>,
     target: SocketAddr,
     source: SocketAddr,
-    roads: Arc<Roads>,
-    queue: Queue,
+    routes: Arc<RelayRoutes>,
+    queue: DelayQueue,
 }
 
-impl Returning {
+impl ReturnPath {
     async fn run(self) {
         let mut buffer = vec![0; DATAGRAM_MAX];
         loop {
-            let Ok((length, from)) = self.behind.recv_from(&mut buffer).await else { continue };
+            let Ok((length, from)) = self.upstream.recv_from(&mut buffer).await else { continue };
             if from == self.target
                 && let Some(datagram) = buffer.get(..length)
             {
-                pass(&self.roads.of(self.source).back, &self.queue, &self.front, self.source, datagram);
+                forward(&self.routes.of(self.source).back, &self.queue, &self.front, self.source, datagram);
             }
         }
     }
 }
 
-/// Forwards, delays, duplicates or drops a datagram, as drawn by `way`.
-fn pass(way: &Arc<Way>, queue: &Queue, through: &Arc<UdpSocket>, to: SocketAddr, datagram: &[u8]) {
-    let fate = way.fate();
-    for after in [fate.first, fate.copy].into_iter().flatten() {
+/// Forwards, delays, duplicates or drops a datagram, as drawn by `link`.
+fn forward(
+    link: &Arc<OneWayLink>,
+    queue: &DelayQueue,
+    through: &Arc<UdpSocket>,
+    to: SocketAddr,
+    datagram: &[u8],
+) {
+    let delivery = link.draw_delivery();
+    for after in [delivery.first, delivery.copy].into_iter().flatten() {
         if after.is_zero() {
-            way.sent(through.try_send_to(datagram, to).is_ok());
-        } else if !queue.push(after, way, through, to, datagram) {
-            way.sent(false);
+            link.sent(through.try_send_to(datagram, to).is_ok());
+        } else if !queue.push(after, link, through, to, datagram) {
+            link.sent(false);
         }
     }
 }

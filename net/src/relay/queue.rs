@@ -10,14 +10,14 @@ use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::way::Way;
+use super::way::OneWayLink;
 
 /// Limit on the delayed bytes in one relay; a datagram that does not fit is dropped.
 const BYTES_MAX: usize = 16 << 20;
 
 /// Delayed datagrams. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Queue {
+pub(super) struct DelayQueue {
     waiting: Arc<Mutex<Waiting>>,
     /// Notified when a new datagram is due before all others.
     sooner: Arc<Notify>,
@@ -34,13 +34,13 @@ struct Delayed {
     due: Instant,
     /// Arrival order, which breaks ties between equal due times.
     number: u64,
-    way: Arc<Way>,
+    link: Arc<OneWayLink>,
     through: Arc<UdpSocket>,
     to: SocketAddr,
     datagram: Vec<u8>,
 }
 
-impl Queue {
+impl DelayQueue {
     pub(super) fn new() -> Self {
         Self { waiting: Arc::default(), sooner: Arc::new(Notify::new()) }
     }
@@ -54,7 +54,7 @@ impl Queue {
     pub(super) fn push(
         &self,
         after: Duration,
-        way: &Arc<Way>,
+        link: &Arc<OneWayLink>,
         through: &Arc<UdpSocket>,
         to: SocketAddr,
         datagram: &[u8],
@@ -68,8 +68,8 @@ impl Queue {
         waiting.bytes += datagram.len();
         waiting.number += 1;
         let number = waiting.number;
-        let (way, through, datagram) = (way.clone(), through.clone(), datagram.to_vec());
-        waiting.datagrams.push(Delayed { due, number, way, through, to, datagram });
+        let (link, through, datagram) = (link.clone(), through.clone(), datagram.to_vec());
+        waiting.datagrams.push(Delayed { due, number, link, through, to, datagram });
         drop(waiting);
         if sooner {
             self.sooner.notify_one();
@@ -101,7 +101,7 @@ impl Queue {
             }
             let sent = waiting.datagrams.pop()?;
             waiting.bytes -= sent.datagram.len();
-            sent.way.sent(sent.through.try_send_to(&sent.datagram, sent.to).is_ok());
+            sent.link.sent(sent.through.try_send_to(&sent.datagram, sent.to).is_ok());
         }
     }
 }

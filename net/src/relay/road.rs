@@ -4,19 +4,19 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::way::{Counts, Way, Weather};
+use super::way::{Counts, OneWayLink, Weather};
 
 /// Both directions between sources and the target.
 #[derive(Clone, Debug)]
-pub(super) struct Road {
-    pub(super) there: Arc<Way>,
-    pub(super) back: Arc<Way>,
+pub(super) struct RelayRoute {
+    pub(super) there: Arc<OneWayLink>,
+    pub(super) back: Arc<OneWayLink>,
 }
 
-impl Road {
+impl RelayRoute {
     /// The two directions get different random sequences from one seed.
     fn new(seed: u64) -> Self {
-        Self { there: Arc::new(Way::new(seed)), back: Arc::new(Way::new(!seed)) }
+        Self { there: Arc::new(OneWayLink::new(seed)), back: Arc::new(OneWayLink::new(!seed)) }
     }
 
     pub(super) fn weather(&self) -> (Weather, Weather) {
@@ -26,43 +26,43 @@ impl Road {
 
 /// The default road, and the roads of sources with their own fault settings.
 #[derive(Debug)]
-pub(super) struct Roads {
+pub(super) struct RelayRoutes {
     seed: u64,
-    usual: Road,
-    apart: Mutex<BTreeMap<SocketAddr, Road>>,
+    default_route: RelayRoute,
+    per_source: Mutex<BTreeMap<SocketAddr, RelayRoute>>,
 }
 
-impl Roads {
+impl RelayRoutes {
     pub(super) fn new(seed: u64) -> Self {
-        Self { seed, usual: Road::new(seed), apart: Mutex::default() }
+        Self { seed, default_route: RelayRoute::new(seed), per_source: Mutex::default() }
     }
 
-    fn all_apart(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Road>> {
+    fn lock_per_source(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, RelayRoute>> {
         // A panic elsewhere cannot leave the map inconsistent.
-        self.apart.lock().unwrap_or_else(PoisonError::into_inner)
+        self.per_source.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn usual(&self) -> &Road {
-        &self.usual
+    pub(super) fn default_route(&self) -> &RelayRoute {
+        &self.default_route
     }
 
     /// The source's own road, created on first use.
-    pub(super) fn apart(&self, source: SocketAddr) -> Road {
-        let mut apart = self.all_apart();
-        let seed = self.seed.wrapping_add(1 + apart.len() as u64);
-        apart.entry(source).or_insert_with(|| Road::new(seed)).clone()
+    pub(super) fn own_route(&self, source: SocketAddr) -> RelayRoute {
+        let mut per_source = self.lock_per_source();
+        let seed = self.seed.wrapping_add(1 + per_source.len() as u64);
+        per_source.entry(source).or_insert_with(|| RelayRoute::new(seed)).clone()
     }
 
     /// The road that a source's datagrams take.
-    pub(super) fn of(&self, source: SocketAddr) -> Road {
-        self.all_apart().get(&source).unwrap_or(&self.usual).clone()
+    pub(super) fn of(&self, source: SocketAddr) -> RelayRoute {
+        self.lock_per_source().get(&source).unwrap_or(&self.default_route).clone()
     }
 
     pub(super) fn counts(&self) -> (Counts, Counts) {
-        let (mut there, mut back) = (self.usual.there.counts(), self.usual.back.counts());
-        for road in self.all_apart().values() {
-            there += road.there.counts();
-            back += road.back.counts();
+        let (mut there, mut back) = (self.default_route.there.counts(), self.default_route.back.counts());
+        for route in self.lock_per_source().values() {
+            there += route.there.counts();
+            back += route.back.counts();
         }
         (there, back)
     }

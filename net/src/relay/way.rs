@@ -74,14 +74,14 @@ impl AddAssign for Counts {
 
 /// The delays after which a datagram and its duplicate are sent; `None`: not sent.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Fate {
+pub(super) struct Delivery {
     pub(super) first: Option<Duration>,
     pub(super) copy: Option<Duration>,
 }
 
 #[derive(Debug)]
-pub(super) struct Way {
-    state: Mutex<(Weather, Dice)>,
+pub(super) struct OneWayLink {
+    state: Mutex<(Weather, FaultRng)>,
     counters: Counters,
 }
 
@@ -101,13 +101,13 @@ fn count(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl Way {
+impl OneWayLink {
     /// A direction without faults, whose generator is seeded with `seed`.
     pub(super) fn new(seed: u64) -> Self {
-        Self { state: Mutex::new((Weather::default(), Dice(seed))), counters: Counters::default() }
+        Self { state: Mutex::new((Weather::default(), FaultRng(seed))), counters: Counters::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, (Weather, Dice)> {
+    fn state(&self) -> MutexGuard<'_, (Weather, FaultRng)> {
         // A panic elsewhere cannot leave these plain numbers inconsistent.
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -121,25 +121,25 @@ impl Way {
     }
 
     /// Draws and counts the faults for a datagram that has just arrived.
-    pub(super) fn fate(&self) -> Fate {
-        let (fate, told) = {
-            let (weather, dice) = &mut *self.state();
-            draw(weather, dice)
+    pub(super) fn draw_delivery(&self) -> Delivery {
+        let (delivery, decision) = {
+            let (weather, rng) = &mut *self.state();
+            draw(weather, rng)
         };
         count(&self.counters.came);
-        match told {
-            Told::Cut => count(&self.counters.cut),
-            Told::Lost => count(&self.counters.lost),
-            Told::Passed { held } if held => count(&self.counters.held),
-            Told::Passed { .. } => {}
+        match decision {
+            FaultDecision::Cut => count(&self.counters.cut),
+            FaultDecision::Lost => count(&self.counters.lost),
+            FaultDecision::Passed { held } if held => count(&self.counters.held),
+            FaultDecision::Passed { .. } => {}
         }
-        if fate.copy.is_some() {
+        if delivery.copy.is_some() {
             count(&self.counters.doubled);
         }
-        if fate.first.is_some_and(|after| after > Duration::ZERO) {
+        if delivery.first.is_some_and(|after| after > Duration::ZERO) {
             count(&self.counters.delayed);
         }
-        fate
+        delivery
     }
 
     /// Counts a successful or failed send.
@@ -163,32 +163,32 @@ impl Way {
     }
 }
 
-enum Told {
+enum FaultDecision {
     Cut,
     Lost,
     Passed { held: bool },
 }
 
-fn draw(weather: &Weather, dice: &mut Dice) -> (Fate, Told) {
+fn draw(weather: &Weather, rng: &mut FaultRng) -> (Delivery, FaultDecision) {
     if weather.cut {
-        return (Fate::default(), Told::Cut);
+        return (Delivery::default(), FaultDecision::Cut);
     }
-    if dice.hits(weather.lost_per_mille) {
-        return (Fate::default(), Told::Lost);
+    if rng.chance_per_mille(weather.lost_per_mille) {
+        return (Delivery::default(), FaultDecision::Lost);
     }
-    let held = dice.hits(weather.held_per_mille);
-    let behind = if held { dice.up_to(HELD_MAX) } else { Duration::ZERO };
-    let first = weather.delay + dice.up_to(weather.jitter) + behind;
-    let doubled = dice.hits(weather.doubled_per_mille);
-    let copy = doubled.then(|| weather.delay + dice.up_to(weather.jitter.max(HELD_MAX)));
-    (Fate { first: Some(first), copy }, Told::Passed { held })
+    let held = rng.chance_per_mille(weather.held_per_mille);
+    let upstream = if held { rng.up_to(HELD_MAX) } else { Duration::ZERO };
+    let first = weather.delay + rng.up_to(weather.jitter) + upstream;
+    let doubled = rng.chance_per_mille(weather.doubled_per_mille);
+    let copy = doubled.then(|| weather.delay + rng.up_to(weather.jitter.max(HELD_MAX)));
+    (Delivery { first: Some(first), copy }, FaultDecision::Passed { held })
 }
 
 /// The SplitMix64 generator: deterministic for a given seed.
 #[derive(Debug)]
-struct Dice(u64);
+struct FaultRng(u64);
 
-impl Dice {
+impl FaultRng {
     fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
@@ -197,7 +197,7 @@ impl Dice {
         mixed ^ (mixed >> 31)
     }
 
-    fn hits(&mut self, per_mille: u16) -> bool {
+    fn chance_per_mille(&mut self, per_mille: u16) -> bool {
         per_mille > 0 && self.next() % 1_000 < per_mille.into()
     }
 
@@ -215,23 +215,25 @@ impl Dice {
 mod tests {
     use super::*;
 
-    fn fates(weather: Weather, seed: u64) -> (Vec<Fate>, Counts) {
-        let way = Way::new(seed);
-        way.set(weather);
-        ((0..10_000).map(|_| way.fate()).collect(), way.counts())
+    fn fates(weather: Weather, seed: u64) -> (Vec<Delivery>, Counts) {
+        let link = OneWayLink::new(seed);
+        link.set(weather);
+        ((0..10_000).map(|_| link.draw_delivery()).collect(), link.counts())
     }
 
     #[test]
     fn good_weather_passes_everything_on_at_once() {
         let (fates, counts) = fates(Weather::default(), 1);
-        assert!(fates.iter().all(|fate| *fate == Fate { first: Some(Duration::ZERO), copy: None }));
+        assert!(
+            fates.iter().all(|delivery| *delivery == Delivery { first: Some(Duration::ZERO), copy: None })
+        );
         assert_eq!(counts, Counts { came: 10_000, ..Counts::default() });
     }
 
     #[test]
     fn a_cut_passes_nothing() {
         let (fates, counts) = fates(Weather::CUT, 1);
-        assert!(fates.iter().all(|fate| *fate == Fate::default()));
+        assert!(fates.iter().all(|delivery| *delivery == Delivery::default()));
         assert_eq!(counts.cut, 10_000);
     }
 
@@ -244,15 +246,16 @@ mod tests {
         assert!(near(counts.lost, 1_000), "{counts:?}");
         assert!(near(counts.doubled, 450) && near(counts.held, 1_800), "{counts:?}");
         assert_eq!(counts.held, counts.delayed, "{counts:?}");
-        assert_eq!(fates.iter().filter(|fate| fate.first.is_none()).count() as u64, counts.lost);
-        assert_eq!(fates.iter().filter(|fate| fate.copy.is_some()).count() as u64, counts.doubled);
+        assert_eq!(fates.iter().filter(|delivery| delivery.first.is_none()).count() as u64, counts.lost);
+        assert_eq!(fates.iter().filter(|delivery| delivery.copy.is_some()).count() as u64, counts.doubled);
     }
 
     #[test]
     fn delays_stay_in_their_range_and_differ() {
         let (delay, jitter) = (Duration::from_millis(30), Duration::from_millis(10));
         let (fates, counts) = fates(Weather { delay, jitter, ..Weather::default() }, 3);
-        let times: std::collections::BTreeSet<_> = fates.iter().filter_map(|fate| fate.first).collect();
+        let times: std::collections::BTreeSet<_> =
+            fates.iter().filter_map(|delivery| delivery.first).collect();
         assert!(times.iter().all(|time| *time > delay && *time <= delay + jitter));
         assert!(times.len() > 1_000 && counts.delayed == 10_000);
     }

@@ -141,11 +141,11 @@ fn the_search_says_what_all_orders_say() {
         }
         let expected = brute(&deeds);
         let history = history(&deeds);
-        for lane in by_key::lanes(&history) {
-            let growth = lane.growth();
-            for growth in [None, growth.as_ref()] {
+        for key_history in by_key::lanes(&history) {
+            let possible_values = key_history.possible_values();
+            for possible_values in [None, possible_values.as_ref()] {
                 let mut findings = Findings::default();
-                let windows = search::check(&lane, growth, &mut findings);
+                let windows = search::check(&key_history, possible_values, &mut findings);
                 assert_eq!(windows.unknown, 0, "seed {seed}");
                 assert_eq!(findings.is_clean(), expected, "seed {seed}: {deeds:#?}\n{findings:?}");
             }
@@ -176,9 +176,9 @@ fn the_witness_says_what_all_orders_say_where_there_is_but_one() {
         }
         let expected = brute(&deeds);
         let history = history(&deeds);
-        for lane in by_key::lanes(&history) {
+        for key_history in by_key::lanes(&history) {
             let mut findings = Findings::default();
-            witness::check(&lane, lane.growth().as_ref(), &mut findings);
+            witness::check(&key_history, key_history.possible_values().as_ref(), &mut findings);
             assert_eq!(findings.is_clean(), expected, "seed {seed}: {deeds:#?}\n{findings:?}");
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));

@@ -56,7 +56,7 @@ fn places(deeds: &[Deed], wanted: impl Fn(&Deed) -> bool) -> Vec<usize> {
     (0..deeds.len()).filter(|at| wanted(&deeds[*at])).collect()
 }
 
-fn is_log(deed: &Deed) -> bool {
+fn is_append_only(deed: &Deed) -> bool {
     deed.key.starts_with("log")
 }
 
@@ -117,7 +117,8 @@ fn a_stale_read() {
 #[test]
 fn a_dropped_append() {
     told(SHAPE, ALL, |deeds, dice| {
-        let Some(append) = dice.pick(&places(deeds, |deed| is_log(deed) && deed.is_acked_write())) else {
+        let Some(append) = dice.pick(&places(deeds, |deed| is_append_only(deed) && deed.is_acked_write()))
+        else {
             return false;
         };
         let (key, token) = (deeds[append].key, deeds[append].token().expect("an append").to_string());
@@ -140,7 +141,7 @@ fn a_lost_put() {
 #[test]
 fn swapped_appends() {
     told(SHAPE, ALL, |deeds, dice| {
-        let acked = |deed: &Deed| is_log(deed) && deed.is_acked_write();
+        let acked = |deed: &Deed| is_append_only(deed) && deed.is_acked_write();
         let Some((one, other)) = dice.pick(&pairs(deeds, acked, |_, deed| acked(deed))) else { return false };
         let token = |at: usize| deeds[at].token().expect("an append").to_string();
         let (key, a, b) = (deeds[one].key, token(one), token(other));
@@ -153,7 +154,7 @@ fn swapped_appends() {
 fn a_doubled_append_known_or_unknown() {
     for unknown in [false, true] {
         told(SHAPE, ALL, |deeds, dice| {
-            let Some(last) = dice.pick(&places(deeds, |deed| deed.is_last && is_log(deed))) else {
+            let Some(last) = dice.pick(&places(deeds, |deed| deed.is_last && is_append_only(deed))) else {
                 return false;
             };
             let Some((version, value)) = deeds[last].found() else { return false };
@@ -309,7 +310,7 @@ fn a_removal_of_nothing_or_not() {
 #[test]
 fn writes_whose_versions_contradict_real_time() {
     told(SHAPE, ALL, |deeds, dice| {
-        let stored = |deed: &Deed| (is_log(deed) || is_register(deed)) && deed.stored().is_some();
+        let stored = |deed: &Deed| (is_append_only(deed) || is_register(deed)) && deed.stored().is_some();
         let Some((one, other)) = dice.pick(&pairs(deeds, stored, |_, deed| stored(deed))) else {
             return false;
         };

@@ -254,7 +254,7 @@ fn play(seed: u64) {
             continue;
         }
         let member = &mut members[at];
-        member.fs.keep_photos();
+        member.fs.record_states();
         match step {
             0..3 => transfers[at].take().into_iter().for_each(|transfer| member.receive(transfer)),
             3..9 => member.install(&mut tally),
@@ -266,7 +266,7 @@ fn play(seed: u64) {
             _ if random.one_in(2) => *member = Member::on_new_disk(),
             _ => {}
         }
-        let photos = member.fs.take_photos();
+        let photos = member.fs.take_recorded_states();
         if !photos.is_empty() && random.one_in(if photos.len() > 1 { 6 } else { 60 }) {
             member.cut_power(photos, &mut random);
         }

@@ -10,7 +10,7 @@ use raftmap_storage::types::NodeId;
 
 use super::admission::{Admission, Cause, Refusal};
 use super::peers::Contact;
-use crate::raft::membership::configuration::GONE;
+use crate::raft::membership::configuration::LOST_DISK;
 use crate::wire::hello::DiskMark;
 
 impl Admission {
@@ -76,7 +76,7 @@ impl Admission {
         };
         let is_missing = match configuration.disk_of(contact.id) {
             Some(_) if configuration.cluster_version.has_static_membership() => !was_met(),
-            disk => disk == Some(GONE),
+            disk => disk == Some(LOST_DISK),
         };
         let expects_this_node = match contact.extension() {
             Some(said) => {

@@ -12,7 +12,7 @@ use super::Membership;
 use super::admission::Cause;
 use crate::node::host::{MembershipEffects, Observation};
 use crate::node::stop::StopReason;
-use crate::raft::membership::configuration::{GONE, Role};
+use crate::raft::membership::configuration::{LOST_DISK, Role};
 use crate::raft::{Raft, RoleKind};
 use crate::wire::cluster::BootstrapState;
 use crate::wire::hello::DiskMark;
@@ -184,7 +184,7 @@ impl Membership {
     }
 
     fn standing(&self, raft: &Raft) -> Standing {
-        match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_named()) {
+        match (raft.configuration().has_vote(self.admission.incarnation()), raft.is_in_configuration()) {
             (true, _) => Standing::Voter,
             (false, true) => Standing::Learner,
             (false, false) => Standing::Outside,
@@ -389,7 +389,7 @@ fn has_vote(members: &Members, id: u64) -> bool {
 /// Describes, for the log, whether a node with a new data directory replaces an earlier incarnation.
 fn whose_place(members: &Members, id: u64) -> String {
     let before = members.get(id).and_then(|member| Some((member.disk?, member.heard_ms)));
-    match before.filter(|(disk, _)| *disk != GONE) {
+    match before.filter(|(disk, _)| *disk != LOST_DISK) {
         Some((disk, heard_ms)) => {
             let silent = heard_ms.map_or_else(String::new, |ms| format!(", silent for {} s", ms / 1_000));
             format!(
@@ -419,7 +419,7 @@ mod tests {
         let disk = Some(DiskId([0xd3; 16]));
         check(disk, Some(41_234), "it takes the place of disk d3d3d3d3, silent for 41 s");
         check(disk, None, "it takes the place of disk d3d3d3d3");
-        check(Some(GONE), None, "joins a cluster that exists");
+        check(Some(LOST_DISK), None, "joins a cluster that exists");
         check(None, None, "joins a cluster that exists");
         assert_eq!(whose_place(&Members::default(), 3), "joins a cluster that exists");
     }

@@ -6,13 +6,13 @@
 //! the other's, a data directory of another cluster has come back.
 //!
 //! Version 0.1.0 remembered no disk ids. With a log of that version, each initial member counts as last seen with the disk id
-//! [`GONE`] until it is met again, so that a wiped member does not mistake itself for a late initial member.
+//! [`LOST_DISK`] until it is met again, so that a wiped member does not mistake itself for a late initial member.
 
 use raftmap_storage::types::Index;
 
 use super::admission::{Admission, Cause, Refusal};
 use super::files::{PeerStart, PeerStarts};
-use crate::raft::membership::configuration::GONE;
+use crate::raft::membership::configuration::LOST_DISK;
 use crate::raft::{Incarnation, Raft};
 use crate::wire::hello::{DiskMark, Hello};
 
@@ -44,7 +44,7 @@ pub(super) fn check(admission: &Admission, ours: &Hello, theirs: &Hello) -> Resu
         )));
     }
     let before =
-        admission.peers.get(peer).and_then(|peer| peer.last_start).filter(|before| before.disk != GONE);
+        admission.peers.get(peer).and_then(|peer| peer.last_start).filter(|before| before.disk != LOST_DISK);
     let has_begun_anew = has_begun_anew(before, ours, theirs);
     if has_begun_anew || began_elsewhere(admission, theirs) {
         // An initial member that never connected may have the other log, and only a cluster id tells it from a late member.
@@ -78,7 +78,7 @@ fn began_elsewhere(admission: &Admission, theirs: &Hello) -> bool {
 
 /// The refusal's text, if each node knows the other by another disk id: they cannot be members of one cluster.
 fn two_histories(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> Option<String> {
-    let (before, knows) = (before?.disk, theirs.knows().filter(|disk| *disk != DiskMark::of(GONE))?);
+    let (before, knows) = (before?.disk, theirs.knows().filter(|disk| *disk != DiskMark::of(LOST_DISK))?);
     let (here, there) = (DiskMark::of(ours.disk), DiskMark::of(theirs.disk));
     // An empty log has no history, whichever peers its node has met.
     (ours.has_begun() && theirs.has_begun() && before != theirs.disk && knows != here).then(|| {
@@ -97,7 +97,7 @@ fn two_histories(before: Option<PeerStart>, ours: &Hello, theirs: &Hello) -> Opt
 pub(super) fn changed(before: PeerStart, ours: &Hello, theirs: &Hello) -> Option<String> {
     let known = DiskMark::of(before.disk);
     // The configuration tells each side which data directory of a member is valid.
-    if before.disk == GONE || before.disk != theirs.disk && ours.origin().is_some() {
+    if before.disk == LOST_DISK || before.disk != theirs.disk && ours.origin().is_some() {
         return None;
     }
     if before.disk == theirs.disk {
@@ -133,5 +133,5 @@ pub(super) fn inherit(remembered: PeerStarts, has_cluster_id: bool, raft: &Raft)
         return remembered;
     }
     let others = configuration.members.keys().filter(|id| **id != status.id);
-    others.map(|id| (*id, PeerStart { disk: GONE, boot: 0, memory: None, disk_space: None })).collect()
+    others.map(|id| (*id, PeerStart { disk: LOST_DISK, boot: 0, memory: None, disk_space: None })).collect()
 }

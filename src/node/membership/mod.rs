@@ -218,7 +218,7 @@ impl Membership {
         // cut short, and was not upgraded.
         if raft.configuration().cluster_version.has_static_membership() && (has_id || !membership.has_writes)
         {
-            raft.skip_probation(Version::NEWEST);
+            raft.skip_upgrade_wait(Version::NEWEST);
         }
         membership
     }

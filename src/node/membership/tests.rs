@@ -12,7 +12,7 @@ use crate::kv::Limits;
 use crate::node::log::evicted::Evicted;
 use crate::raft::Version;
 use crate::raft::entry::no_op;
-use crate::raft::membership::configuration::{Configuration, GONE, Member, Role};
+use crate::raft::membership::configuration::{Configuration, LOST_DISK, Member, Role};
 use crate::raft::{Body, Config, Greeting, Incarnation, Message, Restored, Start};
 use crate::wire::handshake::{Handshake, Note, Process};
 use crate::wire::hello::{DiskMark, Hello};

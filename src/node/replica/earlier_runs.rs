@@ -33,7 +33,7 @@ impl Replica {
     /// Makes this the replica of a private map. Call it before the first input. With `wall_clock`, log time follows that clock.
     pub fn begin_private_run(&mut self, wall_clock: Option<WallClock>) {
         // A private map has no option with which to keep version 1, and most of its calls need version 2.
-        self.raft.skip_probation(Version::V2);
+        self.raft.skip_upgrade_wait(Version::V2);
         self.private_time = Some(PrivateTime::new(wall_clock, &mut self.expiry));
         self.cleanup = Some(Cleanup::default());
     }

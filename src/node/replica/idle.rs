@@ -26,13 +26,13 @@ impl Replica {
         if !is_quiet {
             return 1;
         }
-        let is_at_rest = self.raft.is_at_rest()
+        let is_at_rest = self.raft.is_quiescent()
             && self.membership.is_at_rest()
             && self.snapshot.is_at_rest()
             && self.tables.merges.is_at_rest()
             && !self.is_disk_full();
         if !is_at_rest {
-            return self.raft.acts_in().min(TOGETHER_MAX);
+            return self.raft.ticks_until_due().min(TOGETHER_MAX);
         }
         let may_expire = self.config.read_snapshots.lifetime != Duration::MAX;
         let read_snapshots = (may_expire && self.read_snapshots.count() > 0).then_some(SLEEP_TICKS_MAX);

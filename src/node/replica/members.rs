@@ -60,7 +60,7 @@ impl Replica {
     pub(super) fn answer_members(&mut self, host: &mut impl Host) {
         let requests = &mut self.member_requests;
         if !requests.queued.is_empty()
-            && !requests.latest.is_some_and(|check| self.raft.began_this_tick(&check))
+            && !requests.latest.is_some_and(|check| self.raft.is_check_from_this_tick(&check))
         {
             let askers = std::mem::take(&mut requests.queued);
             requests.latest = self.raft.check_voters();

@@ -8,7 +8,7 @@ impl Replica {
     /// Lets the Raft core accept an entry with this payload if the disk has room for it.
     pub(super) fn find_place(&mut self, payload_len: usize, host: &impl Host) -> Result<(), Refusal> {
         let Some(least) = self.config.first_segment_bytes else { return Ok(()) };
-        if self.raft.has_place(payload_len) {
+        if self.raft.has_disk_space_for(payload_len) {
             return Ok(());
         }
         let Some(free) = host.free_bytes() else { return Ok(()) };

@@ -44,7 +44,7 @@ impl Replica {
     /// for replication. The leader confirms the read, so a response below `at_least` means a different log.
     pub(super) fn read_at(&mut self, at_least: Index, read: ReadWaiter, host: &mut impl Host) {
         let (applied, asker) = (self.map.applied().index, Asker { client: read.client, id: read.id });
-        let is_led = self.soft.leader.is_some() && !self.raft.waits_in_vain();
+        let is_led = self.soft.leader.is_some() && !self.raft.is_commit_wait_futile();
         let is_follower = self.soft.role == RoleKind::Follower;
         match read.query {
             // Silence from a member that is partitioned, or accepts no entries, would look like "nothing has changed".

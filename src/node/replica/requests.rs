@@ -78,7 +78,7 @@ impl Replica {
             Ask::Stale(_) if self.waiting.is_full_of_reads() => {
                 return host.reply(client, Response { id, body: Err(Refusal::Busy) });
             }
-            Ask::Stale(_) if self.map.applied().index < self.found && self.raft.waits_in_vain() => {
+            Ask::Stale(_) if self.map.applied().index < self.found && self.raft.is_commit_wait_futile() => {
                 return host.reply(client, Response { id, body: Err(self.not_leader()) });
             }
             Ask::Stale(query) if self.map.applied().index < self.found => {
@@ -173,7 +173,7 @@ impl Replica {
             && self.would_send_map_into_memory(joiner)
         {
             // Its tables have ended the way back already.
-            self.raft.skip_probation(Version::V4);
+            self.raft.skip_upgrade_wait(Version::V4);
             let waits_for = "cluster version 4, which a map that is larger than memory needs";
             return Err(Refusal::AdminRequest(AdminError::UnderWay { waits_for: waits_for.into() }));
         }

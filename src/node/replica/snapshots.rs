@@ -126,7 +126,7 @@ impl Replica {
         self.snapshot.grown_to = 0;
         // Such a snapshot's file is short, and says nothing about the cost of sending it.
         self.raft.keep_trailing(if self.map.has_tables() { self.tables.sizes.trailing_bytes } else { 0 });
-        self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
+        self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
     }
 
     /// Lets a long log grow with the map between two snapshots. A snapshot amid a load would only copy what the log holds.
@@ -136,7 +136,7 @@ impl Replica {
             && self.map.pair_records_bytes() > self.snapshot.map_bytes()
         {
             self.snapshot.grown_to = self.map.pair_records_bytes();
-            self.raft.bound_log(self.log_bound().map(|bound| bound.saturating_mul(2)));
+            self.raft.set_log_bound(self.log_bound().map(|bound| bound.saturating_mul(2)));
         }
     }
 

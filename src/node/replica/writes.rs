@@ -176,7 +176,7 @@ impl Replica {
 
     /// Checks that the cluster version allows transactions: members of version 0.1.0 stop at an entry that holds one.
     fn knows_transactions(&self) -> Result<(), Refusal> {
-        self.raft.is_raised().map_err(|error| match error {
+        self.raft.check_version_raised().map_err(|error| match error {
             AdminError::NotLeader { .. } => self.not_leader(),
             error => Refusal::AdminRequest(error),
         })

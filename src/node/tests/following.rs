@@ -95,7 +95,7 @@ fn a_member_that_is_behind_a_client_points_to_the_leader() {
 fn a_minority_of_followers_may_wait_for_their_disks() {
     for (voters, silent) in [(1, 0), (2, 0), (3, 1), (4, 1), (5, 2)] {
         let world = World::new(voters, Limits::default(), None);
-        let may = |at: &usize| world.nodes[*at].0.raft().may_fall_silent();
+        let may = |at: &usize| world.nodes[*at].0.raft().is_spare_follower();
         assert_eq!(((0..world.nodes.len()).filter(may).count(), may(&world.leader())), (silent, false));
     }
 }

@@ -5,16 +5,18 @@
 
 use raftmap_storage::types::{DiskId, NodeId};
 
-use super::configuration::{ANY_DISK, Address, BARRED_MAX, Configuration, GONE, MEMBERS_MAX, Member, Role};
+use super::configuration::{
+    ANY_DISK, Address, BARRED_MAX, Configuration, LOST_DISK, MEMBERS_MAX, Member, Role,
+};
 use super::request::{AdminError, AdminRequest, COMMIT, Joiner, TRANSFER, WantedRole};
 use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::Core;
 use crate::raft::role::leader::Leader;
-use crate::raft::role::progress::{Progress, Sending};
+use crate::raft::role::progress::{Progress, ReplicationMode};
 
 /// How long a quorum check stays valid while waiting for the request to be repeated. A non-voter repeats its request every 10 s.
-const ANSWERS_LAST_MS: u64 = 30_000;
+const QUORUM_CHECK_VALID_MS: u64 = 30_000;
 
 impl Leader {
     /// Takes the next step towards an admin request. `Ok`: the requested state is reached and committed.
@@ -25,72 +27,82 @@ impl Leader {
     ) -> Result<(), AdminError> {
         let wanted = match admin_request {
             AdminRequest::Join(joiner) => match self.with_joiner(core, joiner) {
-                Err(error) if error.is_final() => return Err(self.once_sure(core, error)),
+                Err(error) if error.is_final() => return Err(self.error_once_confirmed(core, error)),
                 wanted => wanted?,
             },
             // An outgoing voter's vote is needed until the joint configuration ends.
             AdminRequest::Remove(id) if core.configuration().leaving().any(|(leaves, _)| leaves == id) => {
-                return Err(self.under_way(core));
+                return Err(self.under_way_error(core));
             }
-            AdminRequest::Remove(id) => self.without(core, *id)?,
-            AdminRequest::Allow(id) => differing(core.configuration(), |next| _ = next.closed.remove(id)),
-            AdminRequest::Lead(to) => return self.let_lead(core, *to),
+            AdminRequest::Remove(id) => self.configuration_without(core, *id)?,
+            AdminRequest::Allow(id) => {
+                changed_configuration(core.configuration(), |next| _ = next.closed.remove(id))
+            }
+            AdminRequest::Lead(to) => return self.transfer_on_request(core, *to),
             AdminRequest::Revoke(key) => self.with_revoked(core, *key)?,
             AdminRequest::Quota(Some(_)) if core.configuration().cluster_version.has_static_membership() => {
-                Some(self.with_disks(core, &[])?)
+                Some(self.with_disk_ids(core, &[])?)
             }
-            AdminRequest::Quota(bytes) => differing(core.configuration(), |next| next.quota = *bytes),
+            AdminRequest::Quota(bytes) => {
+                changed_configuration(core.configuration(), |next| next.quota = *bytes)
+            }
         };
         match wanted {
-            Some(next) => self.grant(core, next),
+            Some(next) => self.append_requested_configuration(core, next),
             None if core.committed >= core.configurations.newest().0 => Ok(()),
-            None => Err(self.under_way(core)),
+            None => Err(self.under_way_error(core)),
         }
     }
 
     /// A final error stops the joiner for good, so return it only if the configuration is committed and a quorum confirms this
     /// leader.
-    fn once_sure(&mut self, core: &mut Core, error: AdminError) -> AdminError {
+    fn error_once_confirmed(&mut self, core: &mut Core, error: AdminError) -> AdminError {
         if !self.may_change(core) {
-            return self.under_way(core);
+            return self.under_way_error(core);
         }
         let configuration = core.configurations.newest().1.clone();
-        self.ask_around(core, &configuration).err().unwrap_or(error)
+        self.confirm_quorums_respond(core, &configuration).err().unwrap_or(error)
     }
 
-    fn grant(&mut self, core: &mut Core, mut next: Configuration) -> Result<(), AdminError> {
+    fn append_requested_configuration(
+        &mut self,
+        core: &mut Core,
+        mut next: Configuration,
+    ) -> Result<(), AdminError> {
         let before = core.configuration();
         if !self.may_change(core) || before.is_joint() {
-            return Err(self.under_way(core));
+            return Err(self.under_way_error(core));
         }
         if next.cluster_version == before.cluster_version && !next.voters().eq(before.voters()) {
             next.outgoing = before.voting();
         }
         if next.is_joint() {
-            self.ask_around(core, &next)?;
+            self.confirm_quorums_respond(core, &next)?;
         }
         match self.change(core, &next) {
-            Ok(_) | Err(ChangeError::UnderWay | ChangeError::NotLeader { .. }) => Err(self.under_way(core)),
+            Ok(_) | Err(ChangeError::UnderWay | ChangeError::NotLeader { .. }) => {
+                Err(self.under_way_error(core))
+            }
             Err(ChangeError::LeaderLeaves) => {
                 self.transfer_leadership(core, None);
-                Err(self.under_way(core))
+                Err(self.under_way_error(core))
             }
-            Err(ChangeError::NoMajority) => Err(self.no_majority(core, Progress::heard_lately)),
+            Err(ChangeError::NoMajority) => Err(self.no_majority_error(core, Progress::is_recently_active)),
             Err(error @ (ChangeError::Refused(_) | ChangeError::Configuration(_))) => {
                 Err(AdminError::Refused(error.to_string()))
             }
         }
     }
 
-    fn let_lead(&mut self, core: &mut Core, to: Option<NodeId>) -> Result<(), AdminError> {
+    fn transfer_on_request(&mut self, core: &mut Core, to: Option<NodeId>) -> Result<(), AdminError> {
         match to {
             Some(id) if id == core.id() && !self.is_transferring_leadership() => Ok(()),
             Some(id) if !core.is_voter(id) => Err(AdminError::Refused(format!("node {id} has no vote"))),
             // Each attempt at a transfer would block all writes.
-            Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.heard_lately()) => {
+            Some(id) if self.peers.get(&id).is_some_and(|peer| !peer.is_recently_active()) => {
                 Err(AdminError::UnderWay { waits_for: format!("node {id} to answer") })
             }
-            to if self.transfer_leadership(core, to) => Err(self.under_way(core)),
+            to if self.transfer_leadership(core, to) => Err(self.under_way_error(core)),
             _ => Err(AdminError::Refused("there is no other node to lead".into())),
         }
     }
@@ -98,31 +110,35 @@ impl Leader {
     fn with_revoked(&self, core: &Core, key: [u8; 32]) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.cluster_version.has_static_membership() {
-            return self.with_disks(core, &[]).map(Some);
+            return self.with_disk_ids(core, &[]).map(Some);
         }
         if configuration.revoked.len() == BARRED_MAX && !configuration.revoked.contains(&key) {
             return Err(AdminError::Refused(format!(
                 "{BARRED_MAX} keys are already revoked, which is the limit: rotate the CA"
             )));
         }
-        Ok(differing(configuration, |next| _ = next.revoked.insert(key)))
+        Ok(changed_configuration(configuration, |next| _ = next.revoked.insert(key)))
     }
 
     /// The newest configuration with a node removed and barred from rejoining.
-    fn without(&self, core: &Core, id: NodeId) -> Result<Option<Configuration>, AdminError> {
+    fn configuration_without(&self, core: &Core, id: NodeId) -> Result<Option<Configuration>, AdminError> {
         let configuration = core.configuration();
         if configuration.voters().all(|voter| voter.id == id) {
             return Err(AdminError::LastVoter);
         }
         if configuration.cluster_version.has_static_membership() {
-            return configuration.members.contains_key(&id).then(|| self.with_disks(core, &[id])).transpose();
+            return configuration
+                .members
+                .contains_key(&id)
+                .then(|| self.with_disk_ids(core, &[id]))
+                .transpose();
         }
         if configuration.closed.len() == BARRED_MAX && !configuration.closed.contains(&id) {
             return Err(AdminError::Refused(format!(
                 "{BARRED_MAX} removed nodes are recorded, which is the limit: allow some that will not return"
             )));
         }
-        Ok(differing(configuration, |next| {
+        Ok(changed_configuration(configuration, |next| {
             next.remove(id);
             next.closed.insert(id);
         }))
@@ -144,28 +160,29 @@ impl Leader {
             if answered && !self.is_silent(core, incarnation.id) {
                 return Ok(None);
             }
-            self.is_free(core, incarnation.id)?;
+            self.check_id_is_free(core, incarnation.id)?;
             let replacing = joiner.wanted_role.replacing();
             let lost: Vec<NodeId> = replacing.into_iter().chain([incarnation.id]).collect();
-            return self.with_disks(core, &lost).map(Some);
+            return self.with_disk_ids(core, &lost).map(Some);
         }
         match configuration.disk_of(incarnation.id) {
             Some(disk) if disk == incarnation.disk => {
-                let joiner = Joiner { wanted_role: self.still_seeks(core, joiner), ..joiner.clone() };
-                Ok(differing(configuration, |next| next.keep_up(&joiner)))
+                let joiner =
+                    Joiner { wanted_role: self.effective_wanted_role(core, joiner), ..joiner.clone() };
+                Ok(changed_configuration(configuration, |next| next.update_from_join_request(&joiner)))
             }
             Some(_) if joiner.origin.is_none() => {
-                self.is_free(core, incarnation.id)?;
-                Ok(differing(configuration, |next| next.remove(incarnation.id)))
+                self.check_id_is_free(core, incarnation.id)?;
+                Ok(changed_configuration(configuration, |next| next.remove(incarnation.id)))
             }
             // A joiner with a log is an earlier incarnation, which the current member has replaced.
-            Some(_) | None => with_newcomer(configuration, joiner).map(Some),
+            Some(_) | None => with_new_member(configuration, joiner).map(Some),
         }
     }
 
     /// A joiner with no member to replace may name one only if that member is unreachable: a repeated request may carry an id
     /// that was reused after the replaced member left.
-    fn still_seeks(&self, core: &Core, joiner: &Joiner) -> WantedRole {
+    fn effective_wanted_role(&self, core: &Core, joiner: &Joiner) -> WantedRole {
         let lives = |other| other == core.id() || !self.is_silent(core, other);
         match core.configuration().members.get(&joiner.incarnation.id).map(|member| member.role) {
             Some(Role::Joining { replacing: None }) if joiner.wanted_role.replacing().is_some_and(lives) => {
@@ -176,7 +193,7 @@ impl Leader {
     }
 
     /// Whether a new incarnation may take this node id: only if the known incarnation has been unreachable for long enough.
-    fn is_free(&self, core: &Core, id: NodeId) -> Result<(), AdminError> {
+    fn check_id_is_free(&self, core: &Core, id: NodeId) -> Result<(), AdminError> {
         let heard = match self.peers.get(&id) {
             _ if id == core.id() => Some(core.now),
             None => return Ok(()),
@@ -194,14 +211,14 @@ impl Leader {
     }
 
     /// The first configuration with disk ids (cluster version 2 or later). Unreachable members in `lost` do not block it: if their disk id
-    /// is unknown they get [`GONE`], which no data directory has.
-    pub(in crate::raft) fn with_disks(
+    /// is unknown they get [`LOST_DISK`], which no data directory has.
+    pub(in crate::raft) fn with_disk_ids(
         &self,
         core: &Core,
         lost: &[NodeId],
     ) -> Result<Configuration, AdminError> {
         let voters = core.configuration().members.keys().copied();
-        let is_older = |id: &NodeId| match core.met.get(id) {
+        let is_older = |id: &NodeId| match core.hellos.get(id) {
             _ if *id == core.id() => core.config.max_protocol.has_static_membership(),
             known => known.is_some_and(|known| known.max_protocol.has_static_membership()),
         };
@@ -211,45 +228,46 @@ impl Leader {
             return Err(AdminError::Older { ids: older });
         }
         let mut next = core.configuration().clone();
-        next.cluster_version = self.version_of_all(core).unwrap_or(Version::V2);
+        next.cluster_version = self.highest_common_version(core).unwrap_or(Version::V2);
         for (id, member) in &mut next.members {
-            let disk = self.first_disk(core, *id);
-            let gone = || is_lost(id).then_some(GONE);
+            let disk = self.initial_voter_disk_id(core, *id);
+            let gone = || is_lost(id).then_some(LOST_DISK);
             let waits_for = || format!("node {id} to be connected");
             member.disk =
                 disk.or_else(gone).ok_or_else(|| AdminError::UnderWay { waits_for: waits_for() })?;
             // A leader that was started with only a join address has no peer addresses of its own.
-            let connected = || core.met.get(id).map(|known| known.address.into());
+            let connected = || core.hellos.get(id).map(|known| known.address.into());
             member.address = core.config.addresses.get(id).cloned().or_else(connected);
         }
         Ok(next)
     }
 
     /// The disk id of a voter of the bootstrap configuration: from its responses, or else from its hello.
-    fn first_disk(&self, core: &Core, id: NodeId) -> Option<DiskId> {
+    fn initial_voter_disk_id(&self, core: &Core, id: NodeId) -> Option<DiskId> {
         if id == core.id() {
             return Some(core.config.disk);
         }
         let answers = self.peers.get(&id).filter(|_| !self.is_silent(core, id)).and_then(Progress::disk);
-        let disk = answers.or_else(|| core.met.get(&id).map(|known| known.disk));
+        let disk = answers.or_else(|| core.hellos.get(&id).map(|known| known.disk));
         disk.filter(|disk| *disk != ANY_DISK)
     }
 
     /// Whether a member has been unreachable for so long that a new incarnation may replace it.
     fn is_silent(&self, core: &Core, id: NodeId) -> bool {
         let since = self.peers.get(&id).map_or(self.began, Progress::silent_since);
-        core.now.saturating_sub(since) >= core.config.silence()
+        core.now.saturating_sub(since) >= core.config.replacement_wait()
     }
 
     /// Checks with a new heartbeat round that every quorum of `next` responds. A member heard recently may have died since, and a
     /// change of voters without a quorum could be neither completed nor rolled back.
-    pub(in crate::raft) fn ask_around(
+    pub(in crate::raft) fn confirm_quorums_respond(
         &mut self,
         core: &mut Core,
         next: &Configuration,
     ) -> Result<(), AdminError> {
-        let overdue = |since| core.now.saturating_sub(since).saturating_sub(core.config.patience().into());
-        let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < ANSWERS_LAST_MS;
+        let overdue =
+            |since| core.now.saturating_sub(since).saturating_sub(core.config.election_timeout_min().into());
+        let is_fresh = |since| overdue(since).saturating_mul(core.config.tick_ms) < QUORUM_CHECK_VALID_MS;
         let (round, since) = match self.asked.filter(|(_, since)| is_fresh(*since)) {
             Some(asked) => asked,
             None => {
@@ -257,25 +275,25 @@ impl Leader {
                 *self.asked.insert(asked)
             }
         };
-        let answers = |peer: &Progress| peer.round >= round && peer.heard_lately();
-        if next.agrees(self.of_each(core, true, answers)) {
+        let answers = |peer: &Progress| peer.round >= round && peer.is_recently_active();
+        if next.agrees(self.value_per_voter(core, true, answers)) {
             self.asked = None;
             return Ok(());
         }
-        if core.now.saturating_sub(since) < u64::from(core.config.patience()) {
+        if core.now.saturating_sub(since) < u64::from(core.config.election_timeout_min()) {
             return Err(AdminError::UnderWay { waits_for: "a majority to answer".into() });
         }
         self.asked = None;
-        Err(self.no_majority(core, answers))
+        Err(self.no_majority_error(core, answers))
     }
 
-    fn no_majority(&self, core: &Core, answers: impl Fn(&Progress) -> bool) -> AdminError {
-        let answers = self.of_each(core, true, answers);
+    fn no_majority_error(&self, core: &Core, answers: impl Fn(&Progress) -> bool) -> AdminError {
+        let answers = self.value_per_voter(core, true, answers);
         let heard = core.configuration().voters().filter(|incarnation| answers(*incarnation));
         AdminError::NoMajority { heard: heard.map(|incarnation| incarnation.id).collect() }
     }
 
-    fn under_way(&self, core: &Core) -> AdminError {
+    fn under_way_error(&self, core: &Core) -> AdminError {
         let waits_for = self.waits_for(core).unwrap_or_else(|| "the next heartbeat".into());
         AdminError::UnderWay { waits_for }
     }
@@ -300,14 +318,14 @@ impl Leader {
     }
 
     fn joiner_waits_for(&self, core: &Core, id: NodeId) -> String {
-        if self.peers.get(&id).is_some_and(|peer| matches!(peer.sending(), Sending::Snapshot(_))) {
+        if self.peers.get(&id).is_some_and(|peer| matches!(peer.sending(), ReplicationMode::Snapshot(_))) {
             return format!("node {id} to install a snapshot");
         }
-        let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(Progress::heard_lately);
+        let is_silent = |id: &NodeId| !self.peers.get(id).is_some_and(Progress::is_recently_active);
         if is_silent(&id) {
             return format!("node {id} to answer");
         }
-        if !self.is_abreast(core, id) {
+        if !self.is_caught_up(core, id) {
             return format!("node {id} to catch up");
         }
         match core.other_voters().into_iter().find(is_silent) {
@@ -320,7 +338,7 @@ impl Leader {
 }
 
 /// The newest configuration with a joiner added that is not a member yet.
-fn with_newcomer(configuration: &Configuration, joiner: &Joiner) -> Result<Configuration, AdminError> {
+fn with_new_member(configuration: &Configuration, joiner: &Joiner) -> Result<Configuration, AdminError> {
     let incarnation = joiner.incarnation;
     // Only members, including the initial ones, ever receive a log of this cluster.
     if joiner.origin.is_some_and(|origin| origin != configuration.origin && origin != [0; 32]) {
@@ -338,12 +356,12 @@ fn with_newcomer(configuration: &Configuration, joiner: &Joiner) -> Result<Confi
     let mut next = configuration.clone();
     let (disk, address) = (incarnation.disk, Some(joiner.address.clone()));
     next.members.insert(incarnation.id, Member { disk, role: Role::Learner, address });
-    next.keep_up(joiner);
+    next.update_from_join_request(joiner);
     Ok(next)
 }
 
 /// Applies `change` to a copy of the configuration. `None` if the result is the same.
-fn differing(
+fn changed_configuration(
     configuration: &Configuration,
     change: impl FnOnce(&mut Configuration),
 ) -> Option<Configuration> {
@@ -373,7 +391,7 @@ impl Configuration {
     }
 
     /// Updates a member's address and role from its join request. A voter stays a voter.
-    fn keep_up(&mut self, joiner: &Joiner) {
+    fn update_from_join_request(&mut self, joiner: &Joiner) {
         let id = joiner.incarnation.id;
         let other =
             joiner.wanted_role.replacing().filter(|other| *other != id && self.members.contains_key(other));

@@ -13,7 +13,7 @@ use crate::raft::ChangeError;
 use crate::raft::Version;
 use crate::raft::core::Core;
 use crate::raft::quorum;
-use crate::raft::role::leader::{Leader, window};
+use crate::raft::role::leader::{Leader, inflight_limits};
 use crate::raft::role::progress::Progress;
 
 /// Configurations.
@@ -28,7 +28,7 @@ impl Leader {
             return Err(ChangeError::UnderWay);
         }
         next.may_follow(core.configuration()).map_err(ChangeError::Refused)?;
-        if next.is_joint() && !self.hears_majority(core, next) {
+        if next.is_joint() && !self.has_responsive_quorums(core, next) {
             return Err(ChangeError::NoMajority);
         }
         self.append_configuration(core, next)
@@ -55,7 +55,7 @@ impl Leader {
         } else {
             self.append(core, next.encode()?)
         };
-        self.keep_to_configuration(core);
+        self.sync_peers_with_configuration(core);
         // A member that a read round was waiting for may have been removed, and nothing else would complete the round.
         self.confirm_reads(core);
         Ok(position)
@@ -68,30 +68,31 @@ impl Leader {
     }
 
     /// Tracks progress for exactly the nodes of the newest configuration, so a new incarnation of a removed node starts afresh.
-    pub(in crate::raft) fn keep_to_configuration(&mut self, core: &Core) {
-        let (others, voters) = (core.others(), core.other_voters());
+    pub(in crate::raft) fn sync_peers_with_configuration(&mut self, core: &Core) {
+        let (others, voters) = (core.other_members(), core.other_voters());
         self.peers.retain(|id, _| others.contains(id));
         for id in others {
             let has_vote = voters.contains(&id);
             let known = if has_vote { core.log.last().index } else { core.committed };
-            let peer = self.peers.entry(id).or_insert_with(|| Progress::new(known, window(core), core.now));
+            let peer =
+                self.peers.entry(id).or_insert_with(|| Progress::new(known, inflight_limits(core), core.now));
             peer.has_vote = has_vote;
         }
     }
 
     /// Takes the automatic membership steps. Called once per tick.
-    pub(in crate::raft) fn tend_members(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn advance_membership(&mut self, core: &mut Core) {
         if !self.may_change(core) {
             return;
         }
         let next = match core.configuration().cluster_version {
-            Version::V1 if !self.is_upgraded(core) => None,
-            Version::V1 => self.with_disks(core, &self.never_came(core)).ok(),
+            Version::V1 if !self.is_upgrade_final(core) => None,
+            Version::V1 => self.with_disk_ids(core, &self.absent_initial_members(core)).ok(),
             _ => self.next_configuration(core).or_else(|| self.with_next_version(core)),
         };
         let Some(next) = next else { return };
         // Check even if this leader must transfer leadership first: the next leader would lack the quorum too.
-        if next.is_joint() && self.ask_around(core, &next).is_err() {
+        if next.is_joint() && self.confirm_quorums_respond(core, &next).is_err() {
             return;
         }
         if matches!(self.append_configuration(core, &next), Err(ChangeError::LeaderLeaves)) {
@@ -105,12 +106,12 @@ impl Leader {
     }
 
     /// `Ok` if the newest configuration has cluster version 2 or later; otherwise the reason why not.
-    pub(in crate::raft) fn is_raised(&self, core: &Core) -> Result<(), AdminError> {
+    pub(in crate::raft) fn check_version_raised(&self, core: &Core) -> Result<(), AdminError> {
         if core.configuration().cluster_version.has_transactions() {
             return Ok(());
         }
-        self.with_disks(core, &[])?;
-        let waits_for = match self.is_upgraded(core) {
+        self.with_disk_ids(core, &[])?;
+        let waits_for = match self.is_upgrade_final(core) {
             true => "the next heartbeat",
             false => "the upgrade to become final, a minute after the last member was upgraded",
         };
@@ -119,27 +120,30 @@ impl Leader {
 
     /// Whether the upgrade is final: the cluster was bootstrapped with this version, or all voters have supported it for long
     /// enough. An unreachable voter may be in the middle of a rollback.
-    fn is_upgraded(&self, core: &Core) -> bool {
-        let is_new = self.is_first() || core.bootstrapped_with.has_dynamic_membership();
-        let absent = self.never_came(core);
+    fn is_upgrade_final(&self, core: &Core) -> bool {
+        let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
+        let absent = self.absent_initial_members(core);
         let is_ready = |id| self.supports(core, id, Version::V2, is_new) || absent.contains(&id);
         core.configuration().members.keys().copied().all(is_ready)
     }
 
     /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
     fn supports(&self, core: &Core, id: NodeId, version: Version, at_once: bool) -> bool {
-        let is_final = |since: u64| at_once || core.now.saturating_sub(since) >= core.config.probation();
+        let is_final = |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait();
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
         }
         let heard = self.peers.get(&id).and_then(Progress::heard_at);
-        heard.is_some_and(|at| core.now.saturating_sub(at) <= u64::from(core.config.patience()))
-            && core.met.get(&id).is_some_and(|met| met.max_protocol >= version && is_final(met.since))
+        heard.is_some_and(|at| core.now.saturating_sub(at) <= u64::from(core.config.election_timeout_min()))
+            && core
+                .hellos
+                .get(&id)
+                .is_some_and(|hellos| hellos.max_protocol >= version && is_final(hellos.since))
     }
 
     /// The newest cluster version from 3 on that all members support for good, also those without a vote, if the cluster lacks it.
     /// `init` must have added its members.
-    pub(super) fn version_of_all(&self, core: &Core) -> Option<Version> {
+    pub(super) fn highest_common_version(&self, core: &Core) -> Option<Version> {
         let is_of_all = |version: &Version| {
             let at_once = core.bootstrapped_with >= *version;
             core.configuration().named().all(|(id, _)| self.supports(core, *id, *version, at_once))
@@ -154,19 +158,20 @@ impl Leader {
 
     /// The newest configuration at a later cluster version, once the upgrade to it is final.
     fn with_next_version(&self, core: &Core) -> Option<Configuration> {
-        let cluster_version = self.version_of_all(core)?;
+        let cluster_version = self.highest_common_version(core)?;
         Some(Configuration { cluster_version, ..Configuration::clone(core.configuration()) })
     }
 
     /// The initial members that a new cluster no longer waits for. One that arrives in time votes at once, even if it runs 0.1.0;
     /// one that arrives later must install a snapshot first.
-    fn never_came(&self, core: &Core) -> Vec<NodeId> {
-        let is_over = self.is_first() && core.now.saturating_sub(self.began) >= core.config.probation();
-        core.other_voters().into_iter().filter(|id| is_over && !core.met.contains_key(id)).collect()
+    fn absent_initial_members(&self, core: &Core) -> Vec<NodeId> {
+        let is_over =
+            self.is_first_leader() && core.now.saturating_sub(self.began) >= core.config.upgrade_wait();
+        core.other_voters().into_iter().filter(|id| is_over && !core.hellos.contains_key(id)).collect()
     }
 
     /// Whether no other leader has written to this log.
-    fn is_first(&self) -> bool {
+    fn is_first_leader(&self) -> bool {
         self.first == Index(2)
     }
 
@@ -178,9 +183,9 @@ impl Leader {
         }
         // The joiner that replaces this leader comes last. Otherwise, when all members are being replaced, each leader would pass
         // the change on to the next, for ever.
-        let mut next = self.with_those_abreast(core, |replacing| replacing != Some(core.id()));
+        let mut next = self.with_caught_up_promoted(core, |replacing| replacing != Some(core.id()));
         if next == *configuration {
-            next = self.with_those_abreast(core, |_| true);
+            next = self.with_caught_up_promoted(core, |_| true);
         }
         if next == *configuration
             || !core.initial_voters.iter().all(|incarnation| next.has_vote(*incarnation))
@@ -189,20 +194,20 @@ impl Leader {
         }
         next.outgoing = configuration.voting();
         // A fourth voter beside a dead third makes the next failure fatal.
-        let is_safer = self.can_spare(core, &next) > self.can_spare(core, configuration);
+        let is_safer = self.failures_tolerated(core, &next) > self.failures_tolerated(core, configuration);
         let all_heard =
-            core.other_voters().iter().all(|id| self.peers.get(id).is_some_and(Progress::heard_lately));
-        ((all_heard || is_safer) && self.hears_majority(core, &next)).then_some(next)
+            core.other_voters().iter().all(|id| self.peers.get(id).is_some_and(Progress::is_recently_active));
+        ((all_heard || is_safer) && self.has_responsive_quorums(core, &next)).then_some(next)
     }
 
     /// The newest configuration with the caught-up joiners promoted. `may` selects joiners by the member that they replace.
-    fn with_those_abreast(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Configuration {
+    fn with_caught_up_promoted(&self, core: &Core, may: impl Fn(Option<NodeId>) -> bool) -> Configuration {
         let configuration = core.configuration();
         let mut next = configuration.clone();
         for (id, member) in &configuration.members {
             let Role::Joining { replacing } = member.role else { continue };
             // Skip a joiner that another joiner has just replaced: otherwise two joiners could remove each other.
-            if !next.members.contains_key(id) || !may(replacing) || !self.is_abreast(core, *id) {
+            if !next.members.contains_key(id) || !may(replacing) || !self.is_caught_up(core, *id) {
                 continue;
             }
             next.members.entry(*id).and_modify(|member| member.role = Role::Voter);
@@ -215,20 +220,20 @@ impl Leader {
 
     /// Whether a member has caught up enough to vote: it has the newest configuration, and the commit index of the last quorum
     /// check.
-    pub(in crate::raft) fn is_abreast(&self, core: &Core, id: NodeId) -> bool {
-        let enough = self.looked_at.max(core.configurations.newest().0);
-        self.peers.get(&id).is_some_and(|peer| peer.heard_lately() && peer.counted() >= enough)
+    pub(in crate::raft) fn is_caught_up(&self, core: &Core, id: NodeId) -> bool {
+        let enough = self.commit_at_quorum_check.max(core.configurations.newest().0);
+        self.peers.get(&id).is_some_and(|peer| peer.is_recently_active() && peer.counted_index() >= enough)
     }
 
     /// Whether every quorum of this configuration responded recently. Otherwise it could be neither completed nor rolled back.
-    fn hears_majority(&self, core: &Core, configuration: &Configuration) -> bool {
-        configuration.agrees(self.of_each(core, true, Progress::heard_lately))
+    fn has_responsive_quorums(&self, core: &Core, configuration: &Configuration) -> bool {
+        configuration.agrees(self.value_per_voter(core, true, Progress::is_recently_active))
     }
 
     /// How many more of the configuration's incoming voters may fail.
-    fn can_spare(&self, core: &Core, configuration: &Configuration) -> usize {
+    fn failures_tolerated(&self, core: &Core, configuration: &Configuration) -> usize {
         let voters: Vec<Incarnation> = configuration.voters().collect();
-        let heard = self.of_each(core, true, Progress::heard_lately);
+        let heard = self.value_per_voter(core, true, Progress::is_recently_active);
         let living = voters.iter().filter(|incarnation| heard(**incarnation)).count();
         living.saturating_sub(quorum::majority(voters.len()))
     }

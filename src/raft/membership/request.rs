@@ -78,7 +78,7 @@ pub enum AdminError {
     #[error(
         "no quorum: the change needs a majority of both the old and the new voters, and only {} responded: start the voters \
          that are down, or remove lost ones",
-        nodes(heard)
+        describe_nodes(heard)
     )]
     NoMajority {
         /// The voters that responded.
@@ -88,7 +88,7 @@ pub enum AdminError {
     #[error("the last voter cannot be removed: add another voter first")]
     LastVoter,
     /// Some members run an old version: upgrade them first.
-    #[error("this change needs a newer version on every member: upgrade {} first", nodes(ids))]
+    #[error("this change needs a newer version on every member: upgrade {} first", describe_nodes(ids))]
     Older {
         /// The members that do not support membership changes.
         ids: Vec<NodeId>,
@@ -129,7 +129,7 @@ pub enum AdminError {
 
 impl AdminError {
     /// Whether the leader may have taken a step towards the request that a later refusal does not undo.
-    pub fn shows_step(&self) -> bool {
+    pub fn may_have_taken_effect(&self) -> bool {
         matches!(self, Self::UnderWay { waits_for } if waits_for == TRANSFER || waits_for.starts_with(COMMIT))
     }
 
@@ -154,7 +154,7 @@ fn text<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> 
 }
 
 /// `node 1`, `nodes 1, 2`.
-fn nodes(ids: &[NodeId]) -> String {
+fn describe_nodes(ids: &[NodeId]) -> String {
     let listed = ids.iter().map(NodeId::to_string).collect::<Vec<_>>().join(", ");
     match ids {
         [] => "nobody".into(),
@@ -170,7 +170,7 @@ mod tests {
     #[test]
     fn nodes_are_listed_in_words() {
         let check = |ids: &[u64], expected| {
-            assert_eq!(nodes(&ids.iter().copied().map(NodeId).collect::<Vec<_>>()), expected)
+            assert_eq!(describe_nodes(&ids.iter().copied().map(NodeId).collect::<Vec<_>>()), expected)
         };
         check(&[], "nobody");
         check(&[3], "node 3");

@@ -22,7 +22,7 @@ pub(in crate::raft) struct Campaign {
 
 impl Campaign {
     /// Starts a pre-vote for the next term.
-    pub(in crate::raft) fn ask(core: &mut Core) -> Self {
+    pub(in crate::raft) fn start_pre_vote(core: &mut Core) -> Self {
         let (last, term) = (core.log.last(), core.term().next());
         for other in core.other_voters() {
             core.send_now(other, term, Body::PreVote { last });
@@ -33,7 +33,7 @@ impl Campaign {
     /// Enters the next term, votes for this node and requests votes. The requests are sent after our own vote is durable, so it
     /// can be counted already. With `transfer`, the leader asked for this election, and voters grant it even if they hear that
     /// leader.
-    pub(in crate::raft) fn run(core: &mut Core, transfer: bool) -> Self {
+    pub(in crate::raft) fn start_election(core: &mut Core, transfer: bool) -> Self {
         core.set_hard_state(core.term().next(), Some(core.id()));
         let last = core.log.last();
         for other in core.other_voters() {
@@ -58,7 +58,13 @@ impl Campaign {
     }
 
     /// Counts a response. Only each voter's first response counts.
-    pub(in crate::raft) fn on_answer(&mut self, core: &Core, from: NodeId, granted: bool, won: Next) -> Next {
+    pub(in crate::raft) fn on_vote_response(
+        &mut self,
+        core: &Core,
+        from: NodeId,
+        granted: bool,
+        won: Next,
+    ) -> Next {
         self.votes.entry(from).or_insert(granted);
         self.outcome(core, won)
     }

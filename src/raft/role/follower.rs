@@ -21,7 +21,7 @@ pub(in crate::raft) struct Follower {
     /// Our log is known to equal the leader's up to here.
     verified: Index,
     /// Entries were skipped for lack of space, and the leader waits to be told that there is room again.
-    left_out: bool,
+    has_skipped_entries: bool,
 }
 
 impl Follower {
@@ -29,7 +29,7 @@ impl Follower {
         // A term has one leader, so a log that ends in it equals that leader's up to there (Log Matching).
         let last = core.log.last();
         let verified = if last.term == core.term() { last.index } else { core.committed };
-        Self { leader, timer, timed_out: false, verified, left_out: false }
+        Self { leader, timer, timed_out: false, verified, has_skipped_entries: false }
     }
 
     pub(in crate::raft) fn into_timer(self) -> Timer {
@@ -54,7 +54,7 @@ impl Follower {
     }
 
     /// Ticks until the election timeout fires.
-    pub(in crate::raft) fn acts_in(&self) -> u32 {
+    pub(in crate::raft) fn ticks_until_due(&self) -> u32 {
         self.timer.left()
     }
 
@@ -66,8 +66,8 @@ impl Follower {
     }
 
     /// Whether the leader was heard so recently that vote requests are refused (thesis 4.2.3).
-    pub(in crate::raft) fn hears_leader(&self, core: &Core) -> bool {
-        self.leader.is_some() && !self.timed_out && self.timer.elapsed() < core.config.patience()
+    pub(in crate::raft) fn has_recent_leader(&self, core: &Core) -> bool {
+        self.leader.is_some() && !self.timed_out && self.timer.elapsed() < core.config.election_timeout_min()
     }
 
     pub(in crate::raft) fn on_heartbeat(&mut self, core: &mut Core, from: NodeId, commit: Index, round: u64) {
@@ -95,7 +95,7 @@ impl Follower {
             // The batch that resets the log cannot carry entries after the snapshot. The leader will resend them.
             return;
         }
-        let outcome = match accept(core, append) {
+        let outcome = match accept_append(core, append) {
             Ok(outcome) => outcome,
             Err(shown) => {
                 core.dropped += 1;
@@ -106,11 +106,11 @@ impl Follower {
         };
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
-                self.left_out = full;
+                self.has_skipped_entries = full;
                 // A faulty leader may have truncated its own entries.
                 self.verified = self.verified.max(matched).min(core.log.last().index);
                 core.commit(commit.min(matched)); // Raft paper, Figure 2: the last *new* entry
-                core.holds_all(matched, commit);
+                core.lift_restriction_if_caught_up(matched, commit);
             }
             AppendOutcome::Rejected { .. } => {}
         }
@@ -118,10 +118,12 @@ impl Follower {
     }
 
     /// After skipping entries, tells the leader that there is room again, without waiting for its next heartbeat.
-    pub(in crate::raft) fn room_again(&mut self, core: &mut Core) {
-        let Some(leader) = self.leader.filter(|_| self.left_out && core.has_room()) else { return };
+    pub(in crate::raft) fn report_room_to_leader(&mut self, core: &mut Core) {
+        let Some(leader) = self.leader.filter(|_| self.has_skipped_entries && core.has_room()) else {
+            return;
+        };
         sometimes!("a follower said that it has room again");
-        self.left_out = false;
+        self.has_skipped_entries = false;
         core.send_after_sync(
             leader,
             Body::AppendReply(AppendOutcome::Accepted { matched: self.verified, full: false }),
@@ -129,7 +131,7 @@ impl Follower {
     }
 
     /// The file of `snapshot` has arrived from the leader and is durable under its name (Raft paper 7).
-    pub(in crate::raft) fn on_install(
+    pub(in crate::raft) fn on_install_snapshot(
         &mut self,
         core: &mut Core,
         from: NodeId,
@@ -162,17 +164,17 @@ impl Follower {
 ///
 /// # Errors
 /// The position at which the append contradicts a committed entry. No legitimate leader of this log sends such an append.
-fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
+fn accept_append(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
     let Append { number, prev, commit, entries } = append;
     // Committed entries are in every leader's log (Leader Completeness), including those that we have compacted.
-    agrees_with_commit(core, prev)?;
+    check_against_committed(core, prev)?;
     if prev.index > core.committed && !core.log.holds(prev) {
-        return Ok(refuse(core, number, prev.index));
+        return Ok(reject_append(core, number, prev.index));
     }
     let mut matched = prev.index;
     for entry in entries {
         let position = entry.position;
-        agrees_with_commit(core, position)?;
+        check_against_committed(core, position)?;
         let known = position.index <= core.committed || core.log.holds(position);
         if !known {
             if core.log.last().index > matched {
@@ -181,7 +183,7 @@ fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
                     core.log.position_at(matched).filter(|_| matched >= core.committed).ok_or(position)?;
                 core.truncate(last);
             }
-            if !core.takes(&entry, commit.min(matched)) {
+            if !core.accepts_entry(&entry, commit.min(matched)) {
                 sometimes!("a full follower left entries out");
                 return Ok(AppendOutcome::Accepted { matched, full: true });
             }
@@ -195,7 +197,7 @@ fn accept(core: &mut Core, append: Append) -> Result<AppendOutcome, Position> {
 
 /// Fails if a different entry is committed at this index. Below the start of the log only the term can show that: terms never
 /// decrease, so no term there is above the term at the commit index.
-fn agrees_with_commit(core: &Core, position: Position) -> Result<(), Position> {
+fn check_against_committed(core: &Core, position: Position) -> Result<(), Position> {
     let committed = core.committed_position();
     let agrees = match core.log.term_at(position.index) {
         _ if position.index > committed.index => true,
@@ -206,7 +208,7 @@ fn agrees_with_commit(core: &Core, position: Position) -> Result<(), Position> {
 }
 
 /// Rejects the append after `prev`, with the hint that lets the leader skip a whole term (Raft paper 5.3, last paragraph).
-fn refuse(core: &Core, number: u64, prev: Index) -> AppendOutcome {
+fn reject_append(core: &Core, number: u64, prev: Index) -> AppendOutcome {
     let conflict = core.log.term_at(prev).and_then(|term| {
         let first = core.log.first_of_term(prev)?;
         Some(Position { index: first, term })

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId};
 
 use super::progress::{Progress, Rejection};
-use super::read_index::{READS_MAX, Reads};
+use super::read_index::{PendingReads, READS_MAX};
 use super::transfer::LeadershipTransfer;
 use crate::raft::core::Core;
 use crate::raft::entry::{self, Kind};
@@ -21,7 +21,7 @@ use crate::raft::{EvictedEntries, Next, ProposeError, ReadError, ReadIndexError}
 pub(in crate::raft) struct Leader {
     /// The progress of every other node in the newest configuration.
     pub(in crate::raft) peers: BTreeMap<NodeId, Progress>,
-    reads: Reads,
+    reads: PendingReads,
     /// The index of this term's no-op. Once it commits, the leader has "committed in its term".
     pub(in crate::raft) first: Index,
     /// Payload bytes above the commit index.
@@ -29,9 +29,9 @@ pub(in crate::raft) struct Leader {
     heartbeat_elapsed: u32,
     quorum_elapsed: u32,
     /// The commit index at the last tick.
-    ticked: Index,
+    commit_at_last_tick: Index,
     /// The commit index at the last quorum check.
-    pub(in crate::raft) looked_at: Index,
+    pub(in crate::raft) commit_at_quorum_check: Index,
     /// The tick at which this node became leader.
     pub(in crate::raft) began: u64,
     /// The heartbeat round that a quorum must answer before a change of voters starts, and the tick at which it was sent.
@@ -46,20 +46,20 @@ impl Leader {
         let last = core.log.last().index;
         let mut leader = Self {
             peers: BTreeMap::new(),
-            reads: Reads::default(),
+            reads: PendingReads::default(),
             first: last.next(),
             uncommitted_bytes: core.log.payload_bytes(core.committed.next(), last),
             heartbeat_elapsed: 0,
             quorum_elapsed: 0,
-            ticked: core.committed,
-            looked_at: core.committed,
+            commit_at_last_tick: core.committed,
+            commit_at_quorum_check: core.committed,
             began: core.now,
             asked: None,
             transfer_leadership: None,
         };
-        leader.keep_to_configuration(core);
+        leader.sync_peers_with_configuration(core);
         // Keep all entries until the followers' first responses show what they need.
-        core.log.await_from(Some(Index(0)));
+        core.log.retain_from(Some(Index(0)));
         leader.append(core, entry::no_op());
         leader
     }
@@ -97,7 +97,7 @@ impl Leader {
             sometimes!("a proposal was refused for what is not committed");
             return Err(ProposeError::Busy { bytes, max });
         }
-        if !core.claim_place(payload.len()) {
+        if !core.reserve_disk_space(payload.len()) {
             sometimes!("an entry found no place on a disk that is nearly full");
             return Err(ProposeError::Busy { bytes, max: bytes });
         }
@@ -138,41 +138,42 @@ impl Leader {
             return Next::Follow { term: core.term(), leader: None };
         }
         self.quorum_elapsed = self.quorum_elapsed.saturating_add(1);
-        if self.quorum_elapsed >= core.config.patience() {
+        if self.quorum_elapsed >= core.config.election_timeout_min() {
             self.quorum_elapsed = 0;
             if !self.check_quorum(core) {
                 sometimes!("a leader without its majority made way");
                 return Next::Follow { term: core.term(), leader: None };
             }
-            self.looked_at = core.committed;
-            self.keep_what_is_awaited(core);
+            self.commit_at_quorum_check = core.committed;
+            self.retain_entries_for_followers(core);
             // A hung disk is detected by writing to it. Probe it if writes may have stopped: there is no room, too much is
             // waiting for followers, or the disk is only being read.
-            if !core.has_room() || core.committed < core.log.last().index || core.awaits_older.is_some() {
-                core.ask_disk();
+            if !core.has_room() || core.committed < core.log.last().index || core.awaits_evicted.is_some() {
+                core.probe_disk();
             }
         }
         self.transfer_leadership
-            .take_if(|transfer_leadership| transfer_leadership.is_in_vain(core.now, &core.config));
+            .take_if(|transfer_leadership| transfer_leadership.should_give_up(core.now, &core.config));
         self.retry_snapshots(core);
-        self.tend_members(core);
+        self.advance_membership(core);
         // The next append usually carries the commit index. Send an extra heartbeat only if a whole tick has passed without one.
-        let before = std::mem::replace(&mut self.ticked, core.vouches_for(core.committed));
+        let before =
+            std::mem::replace(&mut self.commit_at_last_tick, core.durable_commit_index(core.committed));
         self.heartbeat_elapsed = self.heartbeat_elapsed.saturating_add(1);
         if self.heartbeat_elapsed >= core.config.heartbeat_ticks {
             self.heartbeat_elapsed = 0;
-            self.peers.values_mut().for_each(Progress::heartbeat_due);
+            self.peers.values_mut().for_each(Progress::end_heartbeat_interval);
             self.send_heartbeats(core, |_| true);
         } else {
-            self.send_heartbeats(core, |peer| peer.untold(before));
+            self.send_heartbeats(core, |peer| peer.lacks_commit_index(before));
         }
         Next::Stay
     }
 
     /// Ticks until the next tick that has an effect. If all is committed and the followers know it, that is the next heartbeat.
-    pub(in crate::raft) fn acts_in(&self, core: &Core) -> u32 {
+    pub(in crate::raft) fn ticks_until_due(&self, core: &Core) -> u32 {
         let last = core.log.last().index;
-        let is_told = |peer: &Progress| peer.counted() == last && !peer.untold(last);
+        let is_told = |peer: &Progress| peer.counted_index() == last && !peer.lacks_commit_index(last);
         if self.is_transferring_leadership() || core.committed != last || !self.peers.values().all(is_told) {
             return 1;
         }
@@ -180,7 +181,7 @@ impl Leader {
     }
 
     /// Maps each voter to the value to count: `own` for this node, and `value_of` its progress for the others.
-    pub(in crate::raft) fn of_each<T: Copy + Default>(
+    pub(in crate::raft) fn value_per_voter<T: Copy + Default>(
         &self,
         core: &Core,
         own: T,
@@ -199,23 +200,23 @@ impl Leader {
     /// Whether a quorum, including this node, responded since the last check (CheckQuorum, thesis 6.2). Followers with a stuck
     /// disk do not count, because they cannot help to commit.
     fn check_quorum(&mut self, core: &Core) -> bool {
-        let heard = core.configuration().agrees(self.of_each(core, true, |peer| peer.recent_active));
-        self.peers.values_mut().for_each(Progress::looked_at);
+        let heard = core.configuration().agrees(self.value_per_voter(core, true, |peer| peer.recent_active));
+        self.peers.values_mut().for_each(Progress::on_quorum_check);
         heard
     }
 
     /// Keeps the entries that followers will need after the snapshot that they are being sent. Otherwise, under enough write
     /// load, a follower would need one snapshot after another. On a full disk the entries are not kept.
-    fn keep_what_is_awaited(&self, core: &mut Core) {
-        let awaited = self.peers.values().filter_map(Progress::awaits).min();
-        core.log.await_from(awaited.filter(|_| !core.no_space));
+    fn retain_entries_for_followers(&self, core: &mut Core) {
+        let awaited = self.peers.values().filter_map(Progress::first_needed_index).min();
+        core.log.retain_from(awaited.filter(|_| !core.no_space));
     }
 
     fn retry_snapshots(&mut self, core: &mut Core) {
-        let (now, rest) = (core.now, core.config.patience());
+        let (now, rest) = (core.now, core.config.election_timeout_min());
         for (id, peer) in &mut self.peers {
-            if peer.wants_snapshot_again(now, rest) {
-                ask_for_snapshot(core, *id, peer);
+            if peer.should_retry_snapshot(now, rest) {
+                request_snapshot(core, *id, peer);
             }
         }
     }
@@ -223,7 +224,7 @@ impl Leader {
     fn send_heartbeats(&mut self, core: &mut Core, which: impl Fn(&Progress) -> bool) {
         let round = self.reads.round();
         for (id, peer) in self.peers.iter_mut().filter(|(_, peer)| which(peer)) {
-            let commit = peer.commit_for(core.vouches_for(core.committed));
+            let commit = peer.heartbeat_commit(core.durable_commit_index(core.committed));
             peer.heartbeat_sent(commit);
             core.send(*id, Body::Heartbeat { commit, round });
         }
@@ -241,19 +242,19 @@ impl Leader {
             core.dropped += 1;
             return;
         };
-        peer.heard(incarnation.disk, core.now);
+        peer.on_response(incarnation.disk, core.now);
         peer.stuck = stuck;
         peer.recent_active |= !stuck;
         // A follower with a stuck disk still knows its term, which is all that a read needs to confirm.
         peer.round = peer.round.max(round);
-        peer.alive(core.now, core.config.election_ticks.1);
+        peer.on_liveness(core.now, core.config.election_ticks.1);
         self.confirm_reads(core);
         if !stuck {
             self.transfer_leadership
                 .iter_mut()
                 .filter(|_| core.is_voter(from))
-                .for_each(|transfer_leadership| transfer_leadership.answered(from));
-            self.ask_successor(core);
+                .for_each(|transfer_leadership| transfer_leadership.on_voter_response(from));
+            self.maybe_send_timeout_now(core);
         }
     }
 
@@ -278,7 +279,7 @@ impl Leader {
     }
 
     /// During a leadership transfer, once all entries are committed, sends `TimeoutNow` to a voter that has the whole log.
-    pub(in crate::raft) fn ask_successor(&mut self, core: &mut Core) {
+    pub(in crate::raft) fn maybe_send_timeout_now(&mut self, core: &mut Core) {
         let last = core.log.last().index;
         let Some(transfer_leadership) = self.transfer_leadership.as_mut().filter(|_| core.committed == last)
         else {
@@ -286,11 +287,11 @@ impl Leader {
         };
         let has_no_lead = |member| core.has_no_lead(member);
         let awaits_better = self.peers.iter().any(|(id, peer)| {
-            let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.heard_lately();
-            is_better && transfer_leadership.awaits(*id, core.now, &core.config)
+            let is_better = core.is_voter(*id) && !has_no_lead(*id) && peer.is_recently_active();
+            is_better && transfer_leadership.is_still_preferred(*id, core.now, &core.config)
         });
         let is_able = |member| {
-            let holds_all = self.peers.get(&member).is_some_and(|peer| peer.counted() == last);
+            let holds_all = self.peers.get(&member).is_some_and(|peer| peer.counted_index() == last);
             holds_all && !(awaits_better && has_no_lead(member))
         };
         let (now, timeout) = (core.now, core.config.heartbeat_ticks);
@@ -304,8 +305,11 @@ impl Leader {
         if !self.reads.is_running() {
             return;
         }
-        let confirmed =
-            core.configuration().reached(self.of_each(core, self.reads.round(), Progress::counted_round));
+        let confirmed = core.configuration().reached(self.value_per_voter(
+            core,
+            self.reads.round(),
+            Progress::counted_round,
+        ));
         core.ready.reads.extend(self.reads.confirm(confirmed));
     }
 
@@ -316,28 +320,28 @@ impl Leader {
         outcome: AppendOutcome,
     ) {
         if outcome == AppendOutcome::NOTHING {
-            return self.fill(core, incarnation);
+            return self.snapshot_to_empty_member(core, incarnation);
         }
         let from = incarnation.id;
         let Some(peer) = self.peers.get_mut(&from) else {
             core.dropped += 1;
             return;
         };
-        peer.heard(incarnation.disk, core.now);
+        peer.on_response(incarnation.disk, core.now);
         match outcome {
             AppendOutcome::Accepted { matched, full } => {
                 if core.log.splits_entry(matched)
-                    || !peer.accepted(matched, full, core.log.base().index, core.committed)
+                    || !peer.on_accepted(matched, full, core.log.base().index, core.committed)
                 {
                     core.dropped += 1;
                     return;
                 }
                 self.advance_commit(core);
-                self.ask_successor(core);
+                self.maybe_send_timeout_now(core);
             }
             AppendOutcome::Rejected { number, prev, last, conflict } => {
-                let hint = next_to_try(core, last, conflict);
-                match peer.rejected(number, prev, last, conflict, hint) {
+                let hint = next_index_after_rejection(core, last, conflict);
+                match peer.on_rejected(number, prev, last, conflict, hint) {
                     Rejection::Late | Rejection::BackUp => {}
                     Rejection::Regressed { acknowledged, shown } => {
                         core.ready.regressions.push(Regression { peer: from, acknowledged, shown });
@@ -348,44 +352,48 @@ impl Leader {
     }
 
     /// Resets the progress of a member that has connected: it may have restarted, so it must show again what it holds.
-    pub(in crate::raft) fn begin_anew(&mut self, core: &Core, incarnation: Incarnation) {
+    pub(in crate::raft) fn reset_progress(&mut self, core: &Core, incarnation: Incarnation) {
         if !core.configuration().names(incarnation) {
             return;
         }
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
-        peer.begin_anew(end_for(core, peer), window(core), core.now);
-        peer.called(incarnation.disk, core.now);
+        peer.reset_progress(last_sendable_index(core, peer), inflight_limits(core), core.now);
+        peer.on_call(incarnation.disk, core.now);
     }
 
     /// The index that each follower has acknowledged since its `Call`, even if the follower is now suspected of data loss.
-    pub(in crate::raft) fn shown(&self) -> impl Iterator<Item = (Incarnation, Index)> {
-        self.peers
-            .iter()
-            .filter_map(|(id, peer)| Some((Incarnation { id: *id, disk: peer.answers()? }, peer.matched())))
+    pub(in crate::raft) fn acknowledged_indexes(&self) -> impl Iterator<Item = (Incarnation, Index)> {
+        self.peers.iter().filter_map(|(id, peer)| {
+            Some((Incarnation { id: *id, disk: peer.responding_disk_id()? }, peer.matched()))
+        })
     }
 
     /// Sends a snapshot to a member with an empty log. Not while the newest configuration is uncommitted, or the node could end
     /// up with a log but no membership; and not at cluster version 1, where the log's node id could refer to another incarnation.
-    fn fill(&mut self, core: &mut Core, incarnation: Incarnation) {
+    fn snapshot_to_empty_member(&mut self, core: &mut Core, incarnation: Incarnation) {
         let (index, configuration) = core.configurations.newest();
         if configuration.cluster_version.has_static_membership() || core.committed < index {
             return;
         }
         let Some(peer) = self.peers.get_mut(&incarnation.id) else { return };
         if peer.disk().is_some_and(|disk| disk != incarnation.disk) {
-            peer.begin_anew(core.committed, window(core), core.now);
+            peer.reset_progress(core.committed, inflight_limits(core), core.now);
         }
-        peer.heard(incarnation.disk, core.now);
-        peer.has_nothing();
-        if peer.is_to_be_filled(core.now, &core.config) {
+        peer.on_response(incarnation.disk, core.now);
+        peer.on_empty_log();
+        if peer.needs_initial_snapshot(core.now, &core.config) {
             sometimes!("a snapshot filled an empty log");
-            ask_for_snapshot(core, incarnation.id, peer);
+            request_snapshot(core, incarnation.id, peer);
         }
     }
 
     /// Commits what is durable on a quorum. This node counts only up to its own durable index.
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut Core) {
-        let index = core.configuration().reached(self.of_each(core, core.disk.durable(), Progress::counted));
+        let index = core.configuration().reached(self.value_per_voter(
+            core,
+            core.disk.durable(),
+            Progress::counted_index,
+        ));
         // Counting replicas does not commit an entry of an earlier term: a later leader may still overwrite it. It commits with
         // the first entry of our own term above it (thesis 3.6.2; Raft paper, Figure 8).
         if index <= core.committed {
@@ -412,17 +420,18 @@ impl Leader {
         let result = result.map(|snapshot| snapshot.position.index.min(last));
         let is_named = incarnation.disk == ANY_DISK || core.configuration().names(incarnation);
         if let Some(peer) = self.peers.get_mut(&incarnation.id).filter(|_| is_named) {
-            peer.snapshot_reported(result, core.now);
+            peer.on_snapshot_result(result, core.now);
         }
     }
 
     /// Whether `prepare` has something to send.
     pub(in crate::raft) fn has_work(&self, core: &Core) -> bool {
-        self.reads.can_begin() || self.peers.values().any(|peer| peer.may_send(end_for(core, peer)))
+        self.reads.can_begin()
+            || self.peers.values().any(|peer| peer.may_send(last_sendable_index(core, peer)))
     }
 
     /// Builds appends and heartbeats, as late as possible: entries that arrived in between share a message.
-    pub(in crate::raft) fn prepare(
+    pub(in crate::raft) fn prepare_messages(
         &mut self,
         core: &mut Core,
         evicted: &mut dyn EvictedEntries,
@@ -432,7 +441,7 @@ impl Leader {
             self.confirm_reads(core); // in case this node alone is a quorum
         }
         for (id, peer) in &mut self.peers {
-            while peer.may_send(end_for(core, peer)) {
+            while peer.may_send(last_sendable_index(core, peer)) {
                 if !send_append(core, *id, peer, evicted)? {
                     break;
                 }
@@ -442,8 +451,8 @@ impl Leader {
     }
 
     /// Resumes sending to the followers that were waiting for evicted entries to be read back.
-    pub(in crate::raft) fn evicted_arrived(&mut self) {
-        self.peers.values_mut().for_each(|peer| peer.awaits_older = false);
+    pub(in crate::raft) fn on_evicted_read(&mut self) {
+        self.peers.values_mut().for_each(|peer| peer.awaits_evicted = false);
     }
 
     /// Every read that was not confirmed.
@@ -475,7 +484,7 @@ impl Leader {
 }
 
 /// The limits on the appends in flight to one follower.
-pub(in crate::raft) fn window(core: &Core) -> Limits {
+pub(in crate::raft) fn inflight_limits(core: &Core) -> Limits {
     Limits { count_max: core.config.inflight_appends_max, bytes_max: core.config.inflight_bytes_max }
 }
 
@@ -485,13 +494,13 @@ fn allows_spans(core: &Core) -> bool {
 }
 
 /// The last entry that a follower may be sent.
-fn end_for(core: &Core, peer: &Progress) -> Index {
+fn last_sendable_index(core: &Core, peer: &Progress) -> Index {
     if peer.has_vote { core.log.last().index } else { core.committed }
 }
 
-fn ask_for_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
-    peer.snapshot_asked(core.log.snapshot());
-    core.log.await_also(peer.next());
+fn request_snapshot(core: &mut Core, to: NodeId, peer: &mut Progress) {
+    peer.on_snapshot_requested(core.log.snapshot());
+    core.log.retain_also_from(peer.next());
     let disk = core.configuration().disk_of(to).unwrap_or(ANY_DISK);
     core.ready.snapshots_wanted.push(Incarnation { id: to, disk });
 }
@@ -504,13 +513,13 @@ fn send_append(
     evicted: &mut dyn EvictedEntries,
 ) -> Result<bool, ReadError> {
     // The end of a log that differs from ours, or a step back by one, may lie inside one of our entries.
-    peer.back_to(core.log.round_down(peer.next().prev()).next());
+    peer.rewind_next_to(core.log.round_down(peer.next().prev()).next());
     let Some(prev) = core.log.position_at(peer.next().prev()) else {
         sometimes!("a follower's next entry was gone");
-        ask_for_snapshot(core, to, peer);
+        request_snapshot(core, to, peer);
         return Ok(false);
     };
-    let last = end_for(core, peer);
+    let last = last_sendable_index(core, peer);
     if peer.must_be_empty() {
         sometimes!("an append only asked, for its window was full");
     }
@@ -520,7 +529,7 @@ fn send_append(
         let limits =
             Limits { count_max: core.config.append_entries_max, bytes_max: core.config.append_bytes_max };
         let Some(entries) = core.log.read(peer.next(), last, limits, evicted)? else {
-            peer.awaits_older = true;
+            peer.awaits_evicted = true;
             return Ok(false);
         };
         entries
@@ -535,9 +544,9 @@ fn send_append(
 
 /// The next index to try after a rejection: after the follower's last entry, or before the whole conflicting term (Raft paper
 /// 5.3, last paragraph).
-fn next_to_try(core: &Core, last: Index, conflict: Option<Position>) -> Index {
+fn next_index_after_rejection(core: &Core, last: Index, conflict: Option<Position>) -> Index {
     let Some(conflict) = conflict else { return last.next() };
-    let ours = core.log.last_not_above(conflict.term);
+    let ours = core.log.last_index_up_to_term(conflict.term);
     if core.log.term_at(ours) == Some(conflict.term) {
         return ours.next();
     }

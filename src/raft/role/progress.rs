@@ -12,14 +12,14 @@ use crate::raft::config::Config;
 use crate::raft::log::Limits;
 
 /// The backoff after a failed snapshot transfer doubles at most this many times.
-const DOUBLINGS_MAX: u32 = 3;
+const BACKOFF_DOUBLINGS_MAX: u32 = 3;
 
 /// Quorum checks, one per election timeout, after which entries are no longer kept for an unresponsive follower.
-const SILENT_LOOKS_MAX: u32 = 4;
+const SILENT_CHECKS_MAX: u32 = 4;
 
 /// The replication mode for a follower.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::raft) enum Sending {
+pub(in crate::raft) enum ReplicationMode {
     /// The point where the logs match is unknown: send one append, then wait.
     Probe {
         /// A probe is in flight.
@@ -50,8 +50,8 @@ pub(in crate::raft) enum Transfer {
 
 /// Whether a follower's acknowledgements are trusted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Standing {
-    Sound,
+enum AckTrust {
+    Trusted,
     /// One response showed less than was acknowledged. It may be stale, and so may the next ones, so the follower is probed
     /// again, and only the response to that probe is trusted.
     Doubted {
@@ -91,7 +91,7 @@ pub(in crate::raft) struct Progress {
     /// The tick at which tracking started.
     began: u64,
     /// The follower has sent a response, not only a `Call`.
-    answers: bool,
+    has_responded: bool,
     /// Appends sent in this term.
     appends: u64,
     /// Highest index known to be durable on the follower. Within a term only a regression lowers it.
@@ -100,19 +100,19 @@ pub(in crate::raft) struct Progress {
     next: Index,
     /// Highest index in any append or snapshot of this term: the follower cannot acknowledge more.
     sent: Index,
-    sending: Sending,
+    sending: ReplicationMode,
     /// Consecutive failed snapshot transfers.
     failed_transfers: u32,
-    standing: Standing,
+    ack_trust: AckTrust,
     inflight: Inflight,
     /// Non-voters are sent only committed entries: with more, they might refuse their vote to every candidate that could win.
     pub(in crate::raft) has_vote: bool,
     /// Its next entries are being read from the disk.
-    pub(in crate::raft) awaits_older: bool,
+    pub(in crate::raft) awaits_evicted: bool,
     /// Heard since the last quorum check.
     pub(in crate::raft) recent_active: bool,
     /// Quorum checks since the follower was last heard.
-    silent_looks: u32,
+    silent_checks: u32,
     /// The newest read round that the follower has confirmed.
     pub(in crate::raft) round: u64,
     /// The follower's latest heartbeat response reported a stuck disk.
@@ -121,13 +121,13 @@ pub(in crate::raft) struct Progress {
     /// version 1 configuration nor a heartbeat response would reveal.
     pub(in crate::raft) reconnected: bool,
     /// The commit index that the follower was last told and can act on.
-    told: Index,
+    commit_sent: Index,
     /// An append response arrived since the last heartbeat.
     answered: bool,
     /// An expected response did not arrive within a heartbeat interval: resend when the follower is next heard.
     overdue: bool,
     /// Send an append now, even an empty one, to learn the follower's position.
-    ask: bool,
+    must_probe: bool,
 }
 
 impl Progress {
@@ -135,48 +135,48 @@ impl Progress {
         Self {
             heard: None,
             began: now,
-            answers: false,
+            has_responded: false,
             appends: 0,
             matched: Index(0),
             next: last.next(),
             sent: last,
-            sending: Sending::Probe { waiting: false },
+            sending: ReplicationMode::Probe { waiting: false },
             failed_transfers: 0,
-            standing: Standing::Sound,
+            ack_trust: AckTrust::Trusted,
             inflight: Inflight { count_max, bytes_max, bytes: 0, appends: VecDeque::new() },
             has_vote: true,
-            awaits_older: false,
+            awaits_evicted: false,
             recent_active: true,
-            silent_looks: 0,
+            silent_checks: 0,
             round: 0,
             stuck: false,
             reconnected: false,
-            told: Index(0),
+            commit_sent: Index(0),
             answered: false,
             overdue: false,
-            ask: false,
+            must_probe: false,
         }
     }
 
     /// Resets the progress. Append numbers continue, so that a late rejection is not mistaken for the response to a new append.
-    pub(in crate::raft) fn begin_anew(&mut self, last: Index, window: Limits, now: u64) {
+    pub(in crate::raft) fn reset_progress(&mut self, last: Index, window: Limits, now: u64) {
         *self = Self { appends: self.appends, has_vote: self.has_vote, ..Self::new(last, window, now) };
     }
 
     /// Records a response from the incarnation with this disk id.
-    pub(in crate::raft) fn heard(&mut self, disk: DiskId, now: u64) {
-        self.called(disk, now);
-        self.answers = true;
+    pub(in crate::raft) fn on_response(&mut self, disk: DiskId, now: u64) {
+        self.on_call(disk, now);
+        self.has_responded = true;
     }
 
     /// Records a `Call` from the incarnation with this disk id.
-    pub(in crate::raft) fn called(&mut self, disk: DiskId, now: u64) {
+    pub(in crate::raft) fn on_call(&mut self, disk: DiskId, now: u64) {
         self.heard = Some((disk, now));
     }
 
     /// The follower's disk id, if it has sent a response.
-    pub(in crate::raft) fn answers(&self) -> Option<DiskId> {
-        self.disk().filter(|_| self.answers)
+    pub(in crate::raft) fn responding_disk_id(&self) -> Option<DiskId> {
+        self.disk().filter(|_| self.has_responded)
     }
 
     /// The disk id that was heard last.
@@ -203,125 +203,127 @@ impl Progress {
     }
 
     /// Moves the next index back to `first`, where its entry begins. `matched` is the end of an entry, and so stays below it.
-    pub(in crate::raft) fn back_to(&mut self, first: Index) {
+    pub(in crate::raft) fn rewind_next_to(&mut self, first: Index) {
         if first < self.next {
             sometimes!("a probe went back to the start of a span");
             self.next = first;
         }
     }
 
-    pub(in crate::raft) fn sending(&self) -> Sending {
+    pub(in crate::raft) fn sending(&self) -> ReplicationMode {
         self.sending
     }
 
     /// The index that counts towards a commit: 0 while data loss is suspected or confirmed.
-    pub(in crate::raft) fn counted(&self) -> Index {
-        match self.standing {
-            Standing::Sound => self.matched,
-            Standing::Doubted { .. } | Standing::Regressed { .. } => Index(0),
+    pub(in crate::raft) fn counted_index(&self) -> Index {
+        match self.ack_trust {
+            AckTrust::Trusted => self.matched,
+            AckTrust::Doubted { .. } | AckTrust::Regressed { .. } => Index(0),
         }
     }
 
     /// The newest read round that counts.
     pub(in crate::raft) fn counted_round(&self) -> u64 {
-        match self.standing {
-            Standing::Sound => self.round,
-            Standing::Doubted { .. } | Standing::Regressed { .. } => 0,
+        match self.ack_trust {
+            AckTrust::Trusted => self.round,
+            AckTrust::Doubted { .. } | AckTrust::Regressed { .. } => 0,
         }
     }
 
     /// Whether the follower has answered `round` with a working disk, and holds the log up to `index`.
     pub(in crate::raft) fn confirms(&self, round: u64, index: Index) -> bool {
-        self.round >= round && !self.stuck && !self.reconnected && self.counted() >= index
+        self.round >= round && !self.stuck && !self.reconnected && self.counted_index() >= index
     }
 
     /// Schedules an append, even an empty one, to a follower that has reconnected: the response shows what it holds.
     pub(in crate::raft) fn verify_if_reconnected(&mut self) {
-        self.ask |= self.reconnected && self.sending == Sending::Replicate;
+        self.must_probe |= self.reconnected && self.sending == ReplicationMode::Replicate;
     }
 
     /// Whether an append may be sent now, given that the log ends at `last`.
     pub(in crate::raft) fn may_send(&self, last: Index) -> bool {
         match self.sending {
-            Sending::Probe { waiting } => !waiting && !self.awaits_older,
-            Sending::Replicate => self.ask || (self.next <= last && !self.must_be_empty()),
-            Sending::Snapshot(_) => false,
+            ReplicationMode::Probe { waiting } => !waiting && !self.awaits_evicted,
+            ReplicationMode::Replicate => self.must_probe || (self.next <= last && !self.must_be_empty()),
+            ReplicationMode::Snapshot(_) => false,
         }
     }
 
     /// Whether the next append must be empty: the window is full, or the entries for it are being read.
     pub(in crate::raft) fn must_be_empty(&self) -> bool {
-        self.sending == Sending::Replicate && (self.inflight.is_full() || self.awaits_older)
+        self.sending == ReplicationMode::Replicate && (self.inflight.is_full() || self.awaits_evicted)
     }
 
     /// Records an append up to `through`, with `bytes` of payload and the commit index `commit`. Returns its number.
     pub(in crate::raft) fn sent(&mut self, through: Index, bytes: usize, commit: Index) -> u64 {
         self.appends += 1;
         self.sent = self.sent.max(through);
-        self.told = self.told.max(commit.min(through));
-        self.ask = false;
+        self.commit_sent = self.commit_sent.max(commit.min(through));
+        self.must_probe = false;
         match &mut self.sending {
-            Sending::Probe { waiting } => *waiting = true,
-            Sending::Replicate if through >= self.next => {
+            ReplicationMode::Probe { waiting } => *waiting = true,
+            ReplicationMode::Replicate if through >= self.next => {
                 self.next = through.next();
                 self.inflight.push(through, bytes);
             }
-            Sending::Replicate | Sending::Snapshot(_) => {}
+            ReplicationMode::Replicate | ReplicationMode::Snapshot(_) => {}
         }
         self.appends
     }
 
     /// Whether this follower could act on a commit that it was not told of yet.
-    pub(in crate::raft) fn untold(&self, committed: Index) -> bool {
-        self.told < self.commit_for(committed)
+    pub(in crate::raft) fn lacks_commit_index(&self, committed: Index) -> bool {
+        self.commit_sent < self.heartbeat_commit(committed)
     }
 
     /// The commit index for a heartbeat: never more than the follower is known to hold (Raft paper, Figure 2).
-    pub(in crate::raft) fn commit_for(&self, committed: Index) -> Index {
+    pub(in crate::raft) fn heartbeat_commit(&self, committed: Index) -> Index {
         committed.min(self.matched)
     }
 
     pub(in crate::raft) fn heartbeat_sent(&mut self, commit: Index) {
-        self.told = self.told.max(commit);
+        self.commit_sent = self.commit_sent.max(commit);
     }
 
     /// Ends a heartbeat interval, and notes whether a response is overdue.
-    pub(in crate::raft) fn heartbeat_due(&mut self) {
+    pub(in crate::raft) fn end_heartbeat_interval(&mut self) {
         self.overdue = match self.sending {
-            Sending::Probe { waiting } => waiting,
-            Sending::Replicate => !self.answered && self.matched < self.next.prev(),
-            Sending::Snapshot(_) => true,
+            ReplicationMode::Probe { waiting } => waiting,
+            ReplicationMode::Replicate => !self.answered && self.matched < self.next.prev(),
+            ReplicationMode::Snapshot(_) => true,
         };
         self.answered = false;
     }
 
-    /// The follower was heard, so overdue appends may be resent. If a snapshot was sent more than `patience` ticks ago and never
+    /// The follower was heard, so overdue appends may be resent. If a snapshot was sent more than `timeout` ticks ago and never
     /// acknowledged, the follower is probed.
-    pub(in crate::raft) fn alive(&mut self, now: u64, patience: u32) {
+    pub(in crate::raft) fn on_liveness(&mut self, now: u64, timeout: u32) {
         if !std::mem::take(&mut self.overdue) {
             return;
         }
         match &mut self.sending {
-            Sending::Probe { waiting } => *waiting = false,
-            Sending::Replicate => self.ask = true,
-            Sending::Snapshot(Transfer::Sent { at }) if now.saturating_sub(*at) > u64::from(patience) => {
+            ReplicationMode::Probe { waiting } => *waiting = false,
+            ReplicationMode::Replicate => self.must_probe = true,
+            ReplicationMode::Snapshot(Transfer::Sent { at })
+                if now.saturating_sub(*at) > u64::from(timeout) =>
+            {
                 sometimes!("a snapshot that was handed over was asked about");
-                self.probe(self.sent.next());
+                self.become_probe(self.sent.next());
             }
-            Sending::Snapshot(Transfer::Asked | Transfer::Sent { .. } | Transfer::Failed { .. }) => {}
+            ReplicationMode::Snapshot(Transfer::Asked | Transfer::Sent { .. } | Transfer::Failed { .. }) => {}
         }
     }
 
-    fn probe(&mut self, next: Index) {
+    fn become_probe(&mut self, next: Index) {
         self.inflight.clear();
-        self.ask = false;
+        self.must_probe = false;
         self.next = next.max(self.matched.next());
-        self.sending = Sending::Probe { waiting: false };
+        self.sending = ReplicationMode::Probe { waiting: false };
     }
 
     /// Records that the follower holds everything up to `matched`. Returns `false` if that is more than was ever sent. `base` is
     /// the entry before the first one that can be sent.
-    pub(in crate::raft) fn accepted(
+    pub(in crate::raft) fn on_accepted(
         &mut self,
         matched: Index,
         full: bool,
@@ -330,8 +332,8 @@ impl Progress {
     ) -> bool {
         // The acknowledgement of a snapshot may arrive before the host reports that the snapshot was sent.
         let sent = match self.sending {
-            Sending::Snapshot(_) => self.sent.max(committed),
-            Sending::Probe { .. } | Sending::Replicate => self.sent,
+            ReplicationMode::Snapshot(_) => self.sent.max(committed),
+            ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.sent,
         };
         if matched > sent {
             return false;
@@ -348,38 +350,38 @@ impl Progress {
         self.next = self.next.max(matched.next());
         self.inflight.acknowledge(matched);
         self.reconnected = false;
-        self.standing = match self.standing {
-            Standing::Sound | Standing::Doubted { .. } => Standing::Sound,
-            Standing::Regressed { acknowledged, .. } if matched >= acknowledged => Standing::Sound,
-            Standing::Regressed { acknowledged, asked, .. } => {
-                Standing::Regressed { acknowledged, asked, doubted: false }
+        self.ack_trust = match self.ack_trust {
+            AckTrust::Trusted | AckTrust::Doubted { .. } => AckTrust::Trusted,
+            AckTrust::Regressed { acknowledged, .. } if matched >= acknowledged => AckTrust::Trusted,
+            AckTrust::Regressed { acknowledged, asked, .. } => {
+                AckTrust::Regressed { acknowledged, asked, doubted: false }
             }
         };
         // The logs share an entry, so pipeline from there.
         match self.sending {
-            Sending::Probe { .. } => self.replicate(),
-            Sending::Snapshot(_) if matched >= base => self.replicate(),
+            ReplicationMode::Probe { .. } => self.become_replicate(),
+            ReplicationMode::Snapshot(_) if matched >= base => self.become_replicate(),
             // Installed, but the log has moved on meanwhile: it needs the next one.
-            Sending::Snapshot(Transfer::Sent { .. }) if advanced => self.probe(matched.next()),
-            Sending::Replicate | Sending::Snapshot(_) => {}
+            ReplicationMode::Snapshot(Transfer::Sent { .. }) if advanced => self.become_probe(matched.next()),
+            ReplicationMode::Replicate | ReplicationMode::Snapshot(_) => {}
         }
-        if full && self.sending == Sending::Replicate {
-            self.probe(matched.next());
+        if full && self.sending == ReplicationMode::Replicate {
+            self.become_probe(matched.next());
             // Pause until the follower reports that it has room again, or a heartbeat interval has passed.
-            self.sending = Sending::Probe { waiting: true };
+            self.sending = ReplicationMode::Probe { waiting: true };
         }
         true
     }
 
-    fn replicate(&mut self) {
+    fn become_replicate(&mut self) {
         self.inflight.clear();
         self.overdue = false;
         self.next = self.matched.next();
-        self.sending = Sending::Replicate;
+        self.sending = ReplicationMode::Replicate;
     }
 
     /// Handles a rejection: the follower has no matching entry at `prev`. `hint` is the first index worth sending next.
-    pub(in crate::raft) fn rejected(
+    pub(in crate::raft) fn on_rejected(
         &mut self,
         number: u64,
         prev: Index,
@@ -392,9 +394,9 @@ impl Progress {
         // Detect stale responses. While probing, only the latest probe counts. Otherwise every append sent since `matched` was
         // acknowledged has its `prev` at or above `matched`.
         let probed = match self.sending {
-            Sending::Probe { .. } => prev == self.next.prev(),
-            Sending::Replicate => prev >= self.matched && prev <= self.sent,
-            Sending::Snapshot(_) => false,
+            ReplicationMode::Probe { .. } => prev == self.next.prev(),
+            ReplicationMode::Replicate => prev >= self.matched && prev <= self.sent,
+            ReplicationMode::Snapshot(_) => false,
         };
         if !probed || number > self.appends {
             return Rejection::Late;
@@ -402,72 +404,72 @@ impl Progress {
         let shown = conflict.map_or(last, |conflict| conflict.index.prev()).min(last);
         // The follower acknowledged `matched` and now shows less: data loss, unless this response is stale.
         if self.matched > Index(0) && (last < self.matched || prev == self.matched) {
-            return self.shown_less(number, shown.min(self.matched.prev()));
+            return self.on_shorter_log(number, shown.min(self.matched.prev()));
         }
         // Each round goes back by one at least, so that no sequence of hints can loop.
-        self.probe(hint.min(prev));
+        self.become_probe(hint.min(prev));
         Rejection::BackUp
     }
 
     /// Data loss is confirmed when an append sent after its first sign is rejected too: the follower had acknowledged `matched`
     /// before that append was sent.
-    fn shown_less(&mut self, number: u64, shown: Index) -> Rejection {
+    fn on_shorter_log(&mut self, number: u64, shown: Index) -> Rejection {
         let asked = self.appends;
-        let acknowledged = match self.standing {
-            Standing::Sound => return self.doubt(Standing::Doubted { asked }),
-            Standing::Doubted { asked } | Standing::Regressed { asked, .. } if number <= asked => {
+        let acknowledged = match self.ack_trust {
+            AckTrust::Trusted => return self.suspect_data_loss(AckTrust::Doubted { asked }),
+            AckTrust::Doubted { asked } | AckTrust::Regressed { asked, .. } if number <= asked => {
                 return Rejection::Late;
             }
-            Standing::Doubted { .. } => self.matched,
-            Standing::Regressed { acknowledged, doubted: false, .. } => {
-                return self.doubt(Standing::Regressed { acknowledged, asked, doubted: true });
+            AckTrust::Doubted { .. } => self.matched,
+            AckTrust::Regressed { acknowledged, doubted: false, .. } => {
+                return self.suspect_data_loss(AckTrust::Regressed { acknowledged, asked, doubted: true });
             }
-            Standing::Regressed { acknowledged, doubted: true, .. } => acknowledged,
+            AckTrust::Regressed { acknowledged, doubted: true, .. } => acknowledged,
         };
-        self.standing = Standing::Regressed { acknowledged, asked, doubted: false };
-        (self.matched, self.sent, self.told) = (Index(0), shown, Index(0));
-        self.probe(shown.next());
+        self.ack_trust = AckTrust::Regressed { acknowledged, asked, doubted: false };
+        (self.matched, self.sent, self.commit_sent) = (Index(0), shown, Index(0));
+        self.become_probe(shown.next());
         Rejection::Regressed { acknowledged, shown }
     }
 
     /// Handles the first sign of data loss by probing the follower again.
-    fn doubt(&mut self, standing: Standing) -> Rejection {
+    fn suspect_data_loss(&mut self, ack_trust: AckTrust) -> Rejection {
         sometimes!("a refusal raised a doubt");
-        self.standing = standing;
-        self.probe(self.matched.next());
+        self.ack_trust = ack_trust;
+        self.become_probe(self.matched.next());
         Rejection::BackUp
     }
 
     /// Records a quorum check.
-    pub(in crate::raft) fn looked_at(&mut self) {
-        self.silent_looks = if self.recent_active { 0 } else { self.silent_looks.saturating_add(1) };
+    pub(in crate::raft) fn on_quorum_check(&mut self) {
+        self.silent_checks = if self.recent_active { 0 } else { self.silent_checks.saturating_add(1) };
         self.recent_active = false;
     }
 
     /// The member reports an empty log. That does not count as a voter's activity, but the entries after its snapshot are kept.
-    pub(in crate::raft) fn has_nothing(&mut self) {
-        self.silent_looks = self.silent_looks.min(1);
+    pub(in crate::raft) fn on_empty_log(&mut self) {
+        self.silent_checks = self.silent_checks.min(1);
     }
 
     /// Whether the follower was heard in the current or the previous quorum check interval.
-    pub(in crate::raft) fn heard_lately(&self) -> bool {
-        self.recent_active || self.silent_looks == 0
+    pub(in crate::raft) fn is_recently_active(&self) -> bool {
+        self.recent_active || self.silent_checks == 0
     }
 
     /// The first entry that the follower still needs; `None` if it has been unresponsive for too long.
-    pub(in crate::raft) fn awaits(&self) -> Option<Index> {
+    pub(in crate::raft) fn first_needed_index(&self) -> Option<Index> {
         let first = match self.sending {
-            Sending::Snapshot(_) => self.next,
-            Sending::Probe { .. } | Sending::Replicate => self.matched.next(),
+            ReplicationMode::Snapshot(_) => self.next,
+            ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched.next(),
         };
-        (self.silent_looks < SILENT_LOOKS_MAX).then_some(first)
+        (self.silent_checks < SILENT_CHECKS_MAX).then_some(first)
     }
 
     /// Records that the host is being asked to send a snapshot, which covers at least the entries up to `snapshot`.
-    pub(in crate::raft) fn snapshot_asked(&mut self, snapshot: Index) {
+    pub(in crate::raft) fn on_snapshot_requested(&mut self, snapshot: Index) {
         self.next = snapshot.max(self.matched).next();
         self.inflight.clear();
-        self.sending = Sending::Snapshot(Transfer::Asked);
+        self.sending = ReplicationMode::Snapshot(Transfer::Asked);
     }
 
     /// Records a snapshot that the host sends beside the appends. The follower may acknowledge it.
@@ -476,8 +478,8 @@ impl Progress {
     }
 
     /// Records the result of a snapshot transfer. Ignored if none was requested.
-    pub(in crate::raft) fn snapshot_reported(&mut self, result: Result<Index, ()>, now: u64) {
-        if !matches!(self.sending, Sending::Snapshot(_)) {
+    pub(in crate::raft) fn on_snapshot_result(&mut self, result: Result<Index, ()>, now: u64) {
+        if !matches!(self.sending, ReplicationMode::Snapshot(_)) {
             return;
         }
         self.failed_transfers = if result.is_ok() { 0 } else { self.failed_transfers.saturating_add(1) };
@@ -485,52 +487,54 @@ impl Progress {
             Ok(index) => {
                 self.sent = self.sent.max(index);
                 self.next = self.next.max(index.next());
-                Sending::Snapshot(Transfer::Sent { at: now })
+                ReplicationMode::Snapshot(Transfer::Sent { at: now })
             }
-            Err(()) => Sending::Snapshot(Transfer::Failed { at: now }),
+            Err(()) => ReplicationMode::Snapshot(Transfer::Failed { at: now }),
         };
     }
 
-    /// Whether a snapshot is being sent, or was sent within the last `patience` ticks and is not yet acknowledged.
-    pub(in crate::raft) fn awaits_snapshot(&self, now: u64, patience: u32) -> bool {
+    /// Whether a snapshot is being sent, or was sent within the last `timeout` ticks and is not yet acknowledged.
+    pub(in crate::raft) fn awaits_snapshot(&self, now: u64, timeout: u32) -> bool {
         match self.sending {
-            Sending::Snapshot(Transfer::Asked) => true,
-            Sending::Snapshot(Transfer::Sent { at }) => now.saturating_sub(at) <= u64::from(patience),
-            Sending::Snapshot(Transfer::Failed { .. }) | Sending::Probe { .. } | Sending::Replicate => false,
+            ReplicationMode::Snapshot(Transfer::Asked) => true,
+            ReplicationMode::Snapshot(Transfer::Sent { at }) => now.saturating_sub(at) <= u64::from(timeout),
+            ReplicationMode::Snapshot(Transfer::Failed { .. })
+            | ReplicationMode::Probe { .. }
+            | ReplicationMode::Replicate => false,
         }
     }
 
     /// Whether to retry a failed transfer: the backoff of `ticks`, doubled for each further failure, has passed, and the follower
     /// is active. Each attempt may send the whole file.
-    pub(in crate::raft) fn wants_snapshot_again(&self, now: u64, ticks: u32) -> bool {
+    pub(in crate::raft) fn should_retry_snapshot(&self, now: u64, ticks: u32) -> bool {
         match self.sending {
-            Sending::Snapshot(Transfer::Failed { at }) => {
-                self.recent_active && self.has_rested(now.saturating_sub(at), ticks)
+            ReplicationMode::Snapshot(Transfer::Failed { at }) => {
+                self.recent_active && self.has_backoff_passed(now.saturating_sub(at), ticks)
             }
-            Sending::Snapshot(Transfer::Asked | Transfer::Sent { .. })
-            | Sending::Probe { .. }
-            | Sending::Replicate => false,
+            ReplicationMode::Snapshot(Transfer::Asked | Transfer::Sent { .. })
+            | ReplicationMode::Probe { .. }
+            | ReplicationMode::Replicate => false,
         }
     }
 
     /// Whether to send a snapshot now to a member that reports an empty log: no transfer is in progress, and the member has
     /// acknowledged nothing, so its report does not predate an installed snapshot.
-    pub(in crate::raft) fn is_to_be_filled(&self, now: u64, config: &Config) -> bool {
+    pub(in crate::raft) fn needs_initial_snapshot(&self, now: u64, config: &Config) -> bool {
         match self.sending {
-            Sending::Probe { .. } | Sending::Replicate => self.matched == Index(0),
-            Sending::Snapshot(Transfer::Asked) => false,
-            Sending::Snapshot(Transfer::Sent { at }) => {
+            ReplicationMode::Probe { .. } | ReplicationMode::Replicate => self.matched == Index(0),
+            ReplicationMode::Snapshot(Transfer::Asked) => false,
+            ReplicationMode::Snapshot(Transfer::Sent { at }) => {
                 now.saturating_sub(at) > u64::from(config.election_ticks.1)
             }
-            Sending::Snapshot(Transfer::Failed { at }) => {
-                self.has_rested(now.saturating_sub(at), config.patience())
+            ReplicationMode::Snapshot(Transfer::Failed { at }) => {
+                self.has_backoff_passed(now.saturating_sub(at), config.election_timeout_min())
             }
         }
     }
 
     /// Whether the backoff after a failed transfer has passed. It doubles with each further failure.
-    fn has_rested(&self, since: u64, ticks: u32) -> bool {
-        since >= u64::from(ticks) << self.failed_transfers.saturating_sub(1).min(DOUBLINGS_MAX)
+    fn has_backoff_passed(&self, since: u64, ticks: u32) -> bool {
+        since >= u64::from(ticks) << self.failed_transfers.saturating_sub(1).min(BACKOFF_DOUBLINGS_MAX)
     }
 
     /// Panics when the fields contradict each other.

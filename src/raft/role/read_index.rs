@@ -12,24 +12,24 @@ use crate::raft::ready::ReadId;
 pub(in crate::raft) const READS_MAX: usize = 65_536;
 
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Reads {
+pub(in crate::raft) struct PendingReads {
     /// Reads that arrived after the current round began.
     waiting: Vec<ReadId>,
     /// The newest round, running or done; 0 before the first.
     round: u64,
-    running: Option<Running>,
+    running: Option<RunningRound>,
 }
 
 #[derive(Debug)]
-struct Running {
-    /// The round that began for these reads; at most `Reads::round`.
+struct RunningRound {
+    /// The round that began for these reads; at most `PendingReads::round`.
     round: u64,
     /// The commit index when the round began: at or above the one when each of its reads arrived.
     index: Index,
     ids: Vec<ReadId>,
 }
 
-impl Reads {
+impl PendingReads {
     pub(in crate::raft) fn len(&self) -> usize {
         self.waiting.len() + self.running.as_ref().map_or(0, |running| running.ids.len())
     }
@@ -59,8 +59,11 @@ impl Reads {
             return false;
         }
         self.round += 1;
-        self.running =
-            Some(Running { round: self.round, index: committed, ids: std::mem::take(&mut self.waiting) });
+        self.running = Some(RunningRound {
+            round: self.round,
+            index: committed,
+            ids: std::mem::take(&mut self.waiting),
+        });
         true
     }
 

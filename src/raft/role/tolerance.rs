@@ -12,7 +12,7 @@
 use raftmap_storage::types::{Index, NodeId, Term};
 
 use super::leader::Leader;
-use super::progress::{Progress, Sending};
+use super::progress::{Progress, ReplicationMode};
 use crate::raft::core::Core;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::{Raft, Role, quorum};
@@ -57,7 +57,7 @@ impl Raft {
     }
 
     /// Whether no tick has passed since `check` began.
-    pub fn began_this_tick(&self, check: &VoterCheck) -> bool {
+    pub fn is_check_from_this_tick(&self, check: &VoterCheck) -> bool {
         check.began == self.core.now
     }
 
@@ -87,13 +87,14 @@ impl Leader {
         let counts = |voter: &Incarnation| match self.peers.get(&voter.id) {
             Some(peer) => {
                 let is_configured = |disk| configuration.names(Incarnation { id: voter.id, disk });
-                peer.answers().is_some_and(is_configured) && peer.confirms(check.round, required)
+                peer.responding_disk_id().is_some_and(is_configured) && peer.confirms(check.round, required)
             }
             None => voter.id == core.id() && !core.is_stuck() && core.disk.durable() >= required,
         };
         // A voter that is down or needs a snapshot would delay every answer by the whole timeout.
-        let is_expected =
-            |peer: &Progress| peer.heard_lately() && !matches!(peer.sending(), Sending::Snapshot(_));
+        let is_expected = |peer: &Progress| {
+            peer.is_recently_active() && !matches!(peer.sending(), ReplicationMode::Snapshot(_))
+        };
         let is_awaited =
             |voter: Incarnation| !counts(&voter) && self.peers.get(&voter.id).is_none_or(is_expected);
         let waited_ms = core.now.saturating_sub(check.began).saturating_mul(core.config.tick_ms);
@@ -103,9 +104,9 @@ impl Leader {
             return Tolerance::Pending;
         }
         let counts = |voter: &Incarnation| counts(voter) && !damaged.contains(&voter.id);
-        let incoming = spare(configuration.voters(), counts);
+        let incoming = spare_voters(configuration.voters(), counts);
         Tolerance::Voters(if configuration.is_joint() {
-            incoming.min(spare(configuration.outgoing(), counts))
+            incoming.min(spare_voters(configuration.outgoing(), counts))
         } else {
             incoming
         })
@@ -113,7 +114,7 @@ impl Leader {
 }
 
 /// How many of the voters that count are not needed for a quorum of `voters`.
-fn spare(voters: impl Iterator<Item = Incarnation>, counts: impl Fn(&Incarnation) -> bool) -> usize {
+fn spare_voters(voters: impl Iterator<Item = Incarnation>, counts: impl Fn(&Incarnation) -> bool) -> usize {
     let (all, counted) =
         voters.fold((0, 0), |(all, counted), voter| (all + 1, counted + usize::from(counts(&voter))));
     counted.saturating_sub(quorum::majority(all))

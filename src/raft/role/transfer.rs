@@ -32,17 +32,17 @@ impl LeadershipTransfer {
     }
 
     /// Whether to give up: every responsive member was asked and had time to campaign, or an election timeout has passed.
-    pub(in crate::raft) fn is_in_vain(&self, now: u64, config: &Config) -> bool {
+    pub(in crate::raft) fn should_give_up(&self, now: u64, config: &Config) -> bool {
         let heartbeat = u64::from(config.heartbeat_ticks);
         let lasted = now.saturating_sub(self.began);
         // A member whose first response was lost gets the next heartbeat to respond to.
         let all_asked =
             lasted >= 2 * heartbeat && !self.asked.is_empty() && self.alive.is_subset(&self.asked);
         let had_time = now.saturating_sub(self.asked_at) >= heartbeat;
-        (all_asked && had_time) || lasted >= u64::from(config.patience())
+        (all_asked && had_time) || lasted >= u64::from(config.election_timeout_min())
     }
 
-    pub(in crate::raft) fn answered(&mut self, member: NodeId) {
+    pub(in crate::raft) fn on_voter_response(&mut self, member: NodeId) {
         if self.to.is_none_or(|to| to == member) {
             self.alive.insert(member);
         }
@@ -50,7 +50,7 @@ impl LeadershipTransfer {
 
     /// Whether this member still has precedence over voters that do not keep leadership. It has two heartbeat intervals to respond
     /// and catch up.
-    pub(in crate::raft) fn awaits(&self, member: NodeId, now: u64, config: &Config) -> bool {
+    pub(in crate::raft) fn is_still_preferred(&self, member: NodeId, now: u64, config: &Config) -> bool {
         let is_early = now.saturating_sub(self.began) < 2 * u64::from(config.heartbeat_ticks);
         is_early && self.to.is_none() && !self.asked.contains(&member)
     }

@@ -7,13 +7,13 @@ use std::net::SocketAddr;
 
 use raftmap_storage::types::{Index, NodeId, Position, Term};
 
-use super::remembered::{Known, Memories, Shown, Start};
+use super::remembered::{DirectoryState, Known, PeerMemories, Start};
 use super::wait::StartupCheck;
 use crate::raft::Version;
 use crate::raft::core::Core;
 use crate::raft::membership::configuration::Incarnation;
 use crate::raft::message::Body;
-use crate::raft::ready::Forgot;
+use crate::raft::ready::StaleDirectoryReport;
 use crate::raft::{Next, Raft, Role};
 
 /// The response to a `Call`.
@@ -35,11 +35,11 @@ pub(in crate::raft) struct Greetings {
     /// This run's startup check, for as long as it restricts the node.
     startup_check: Option<StartupCheck>,
     /// In terms up to this one, the node may have cast a vote that its data directory has lost.
-    spent: Term,
+    lost_votes_through: Term,
     /// Peers that were sent a `Call` and have not responded yet; a subset of the peers met.
     called: BTreeSet<NodeId>,
     /// What this node remembers of its peers' data directories.
-    pub(in crate::raft) others: Memories,
+    pub(in crate::raft) others: PeerMemories,
 }
 
 impl Core {
@@ -48,7 +48,7 @@ impl Core {
         let asks = self.config.max_protocol.has_dynamic_membership()
             && self.has_begun()
             && !self.other_voters().is_empty();
-        self.greetings.startup_check = asks.then(|| StartupCheck::new(self.config.startup_check()));
+        self.greetings.startup_check = asks.then(|| StartupCheck::new(self.config.startup_check_timeout()));
     }
 
     /// Whether the startup check is still waiting for greetings. Until it ends, the node ignores all other Raft messages.
@@ -62,12 +62,12 @@ impl Core {
     }
 
     /// Whether this node can be sure of how it voted in its current term.
-    pub(in crate::raft) fn knows_its_vote(&self) -> bool {
-        self.term() > self.greetings.spent
+    pub(in crate::raft) fn is_vote_known(&self) -> bool {
+        self.term() > self.greetings.lost_votes_through
     }
 
     /// Lifts the startup check's restriction once this log matches the leader's up to `commit`, an entry of the current term.
-    pub(in crate::raft) fn holds_all(&mut self, matched: Index, commit: Index) {
+    pub(in crate::raft) fn lift_restriction_if_caught_up(&mut self, matched: Index, commit: Index) {
         if self.greetings.startup_check.is_some()
             && commit <= matched
             && self.log.term_at(commit) == Some(self.term())
@@ -77,7 +77,7 @@ impl Core {
     }
 
     /// The commit index to put in heartbeats. Followers remember it as held by this node, so it must be durable here.
-    pub(in crate::raft) fn vouches_for(&self, committed: Index) -> Index {
+    pub(in crate::raft) fn durable_commit_index(&self, committed: Index) -> Index {
         if self.config.max_protocol.has_dynamic_membership() {
             committed.min(self.disk.durable())
         } else {
@@ -88,15 +88,15 @@ impl Core {
     /// Remembers the commit index of a leader's heartbeat. Not at cluster version 1, where it may not be durable on the leader.
     pub(in crate::raft) fn remember_leader(&mut self, leader: Incarnation, commit: Index) {
         if self.configurations.settled(self.committed).cluster_version.has_dynamic_membership() {
-            self.memories_with(leader).led(leader, commit);
+            self.memories_including(leader).on_leading(leader, commit);
         }
     }
 
     /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `Call`.
-    fn memories_with(&mut self, incarnation: Incarnation) -> &mut Memories {
+    fn memories_including(&mut self, incarnation: Incarnation) -> &mut PeerMemories {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
         if !others.knows(incarnation) {
-            others.called(incarnation, Start::default(), |id| configuration.disk_of(id).is_some());
+            others.on_call(incarnation, Start::default(), |id| configuration.disk_of(id).is_some());
         }
         others
     }
@@ -106,14 +106,14 @@ impl Core {
         self.greetings.called.contains(&from)
     }
 
-    fn call(&mut self, other: NodeId) {
+    fn send_call(&mut self, other: NodeId) {
         self.greetings.called.insert(other);
         self.send(other, Body::Call { start: self.config.start });
     }
 
     /// Whether a node's protocol version supports greetings.
-    fn greets(&self, id: NodeId) -> bool {
-        self.met.get(&id).is_none_or(|met| met.max_protocol.has_dynamic_membership())
+    fn supports_greetings(&self, id: NodeId) -> bool {
+        self.hellos.get(&id).is_none_or(|hellos| hellos.max_protocol.has_dynamic_membership())
     }
 }
 
@@ -131,14 +131,14 @@ impl Raft {
             peer.reconnected = true;
         }
         let core = &mut self.core;
-        core.met(incarnation, max_protocol, address);
-        core.greetings.others.connected(incarnation);
+        core.record_hello(incarnation, max_protocol, address);
+        core.greetings.others.on_connected(incarnation);
         if core.config.max_protocol.has_dynamic_membership()
             && core.has_begun()
-            && core.met.contains_key(&incarnation.id)
-            && core.greets(incarnation.id)
+            && core.hellos.contains_key(&incarnation.id)
+            && core.supports_greetings(incarnation.id)
         {
-            core.call(incarnation.id);
+            core.send_call(incarnation.id);
         }
     }
 
@@ -148,20 +148,20 @@ impl Raft {
     }
 
     /// Responds to a `Call` from the run `start` of `from`.
-    pub(in crate::raft) fn greet(&mut self, from: Incarnation, start: Start) {
+    pub(in crate::raft) fn send_greeting(&mut self, from: Incarnation, start: Start) {
         self.remember_followers();
         let core = &mut self.core;
         let can_be_filled =
             core.configurations.settled(core.committed).cluster_version.has_dynamic_membership();
         let known = core.greetings.others.of(from, start).filter(|_| can_be_filled);
         let configuration = core.configurations.newest().1;
-        core.greetings.others.called(from, start, |id| configuration.disk_of(id).is_some());
+        core.greetings.others.on_call(from, start, |id| configuration.disk_of(id).is_some());
         let voters = configuration.voters().chain(configuration.outgoing()).collect();
         let greeting = Greeting { to: start, last: core.log.last(), voters, known };
         core.send(from.id, Body::Greeting(Box::new(greeting)));
         // At cluster version 1 the leader keeps the progress, because nothing else would detect a follower's data loss.
         if can_be_filled && let Role::Leader(leader) = &mut self.role {
-            leader.begin_anew(core, from);
+            leader.reset_progress(core, from);
         }
     }
 
@@ -169,42 +169,42 @@ impl Raft {
     pub(in crate::raft) fn remember_followers(&mut self) {
         let Role::Leader(leader) = &self.role else { return };
         let (term, committed) = (self.core.term(), self.core.committed);
-        for (incarnation, held) in leader.shown() {
-            self.core.memories_with(incarnation).followed(incarnation, term, held.min(committed));
+        for (incarnation, held) in leader.acknowledged_indexes() {
+            self.core.memories_including(incarnation).on_response(incarnation, term, held.min(committed));
         }
     }
 
     /// Handles the response to our `Call`.
-    pub(in crate::raft) fn greeted(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
+    pub(in crate::raft) fn on_greeting(&mut self, by: Incarnation, term: Term, greeting: &Greeting) {
         let core = &mut self.core;
         if greeting.to != core.config.start {
             return; // addressed to another run of this node
         }
         core.greetings.called.remove(&by.id);
-        let shown = Shown { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
-        if let Some(loss) = greeting.known.and_then(|known| known.missing(by.id, shown)) {
+        let shown = DirectoryState { term: core.term(), vote: core.hard_state.vote, last: core.log.last() };
+        if let Some(loss) = greeting.known.and_then(|known| known.find_loss(by.id, shown)) {
             sometimes!("a node was told that its disk has forgotten something");
-            core.ready.forgot = Some(Forgot { by: by.id, loss });
+            core.ready.forgot = Some(StaleDirectoryReport { by: by.id, loss });
             return;
         }
         if let Some(call) = &mut core.greetings.startup_check {
-            call.greeted(by, term, greeting.last, &greeting.voters);
+            call.on_greeting(by, term, greeting.last, &greeting.voters);
         }
         self.end_startup_check();
     }
 
     /// Repeats unanswered calls and expires the startup check. Called once per tick.
-    pub(in crate::raft) fn tend_greetings(&mut self) {
+    pub(in crate::raft) fn tick_startup_check(&mut self) {
         let core = &mut self.core;
         if core.now.is_multiple_of(u64::from(core.config.heartbeat_ticks)) {
-            core.greetings.called.clone().into_iter().for_each(|other| core.call(other));
+            core.greetings.called.clone().into_iter().for_each(|other| core.send_call(other));
         }
         self.end_startup_check();
         let (is_led, core) = (self.soft_state().leader.is_some(), &mut self.core);
-        let (now, patience) = (core.now, core.config.longest_log_counts());
+        let (now, timeout) = (core.now, core.config.vote_restriction_timeout());
         if let Some(call) = core.greetings.startup_check.as_mut().filter(|call| !call.is_open) {
             if is_led {
-                call.until = now + patience;
+                call.until = now + timeout;
             } else if now >= call.until {
                 core.greetings.startup_check = None;
             }
@@ -215,15 +215,18 @@ impl Raft {
     fn end_startup_check(&mut self) {
         let core = &mut self.core;
         let Some(call) = core.greetings.startup_check.as_ref().filter(|call| call.is_open) else { return };
-        if core.now < call.until && call.waits(core.incarnation(), core.configuration(), |id| core.greets(id))
+        if core.now < call.until
+            && call.has_outstanding_greeting(core.incarnation(), core.configuration(), |id| {
+                core.supports_greetings(id)
+            })
         {
             return;
         }
-        let (highest, until) = (call.term, core.now + core.config.longest_log_counts());
+        let (highest, until) = (call.term, core.now + core.config.vote_restriction_timeout());
         if let Some(call) = &mut core.greetings.startup_check {
             (call.is_open, call.until) = (false, until);
         }
-        core.greetings.spent = highest;
+        core.greetings.lost_votes_through = highest;
         if highest > core.term() {
             self.become_next(Next::Follow { term: highest, leader: None });
         }

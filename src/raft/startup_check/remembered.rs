@@ -63,7 +63,7 @@ pub enum Loss {
 
 /// The state that a data directory actually has.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::raft) struct Shown {
+pub(in crate::raft) struct DirectoryState {
     pub(in crate::raft) term: Term,
     /// The vote cast in that term.
     pub(in crate::raft) vote: Option<NodeId>,
@@ -72,8 +72,8 @@ pub(in crate::raft) struct Shown {
 
 impl Known {
     /// What `shown` lacks of what node `by` remembers.
-    pub(in crate::raft) fn missing(&self, by: NodeId, shown: Shown) -> Option<Loss> {
-        let Shown { term, vote, last } = shown;
+    pub(in crate::raft) fn find_loss(&self, by: NodeId, shown: DirectoryState) -> Option<Loss> {
+        let DirectoryState { term, vote, last } = shown;
         if self.followed {
             Some(Loss::Followed)
         } else if self.held > last.index {
@@ -90,10 +90,10 @@ impl Known {
 
 /// What this node remembers of each peer's data directory.
 #[derive(Debug, Default)]
-pub(in crate::raft) struct Memories(BTreeMap<NodeId, Memory>);
+pub(in crate::raft) struct PeerMemories(BTreeMap<NodeId, PeerMemory>);
 
 #[derive(Debug)]
-struct Memory {
+struct PeerMemory {
     disk: DiskId,
     /// The run that sent a `Call` on the newest connection.
     calls: Option<Start>,
@@ -104,9 +104,9 @@ struct Memory {
     known: Known,
 }
 
-impl Memories {
+impl PeerMemories {
     /// Records a `Call`. When the table is full, only the nodes for which `is_member` is true are kept.
-    pub(in crate::raft) fn called(
+    pub(in crate::raft) fn on_call(
         &mut self,
         from: Incarnation,
         start: Start,
@@ -115,70 +115,71 @@ impl Memories {
         if self.0.len() >= MEMBERS_MAX && !self.0.contains_key(&from.id) {
             self.0.retain(|id, _| is_member(*id));
         }
-        let new = || Memory {
+        let new = || PeerMemory {
             disk: from.disk,
             calls: None,
             took_part: None,
             before: None,
             known: Known::default(),
         };
-        let met = self.0.entry(from.id).or_insert_with(new);
-        if met.disk != from.disk {
-            *met = new();
+        let hellos = self.0.entry(from.id).or_insert_with(new);
+        if hellos.disk != from.disk {
+            *hellos = new();
         }
-        met.calls = Some(start);
+        hellos.calls = Some(start);
     }
 
     /// Records a new connection, perhaps from another process. Its responses may arrive before its `Call`, and must not be
     /// attributed to a copy that called earlier.
-    pub(in crate::raft) fn connected(&mut self, incarnation: Incarnation) {
-        if let Some(met) = self.0.get_mut(&incarnation.id).filter(|met| met.disk == incarnation.disk) {
-            met.calls = None;
+    pub(in crate::raft) fn on_connected(&mut self, incarnation: Incarnation) {
+        if let Some(hellos) = self.0.get_mut(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)
+        {
+            hellos.calls = None;
         }
     }
 
     /// Whether there is a record of this incarnation.
     pub(in crate::raft) fn knows(&self, incarnation: Incarnation) -> bool {
-        self.0.get(&incarnation.id).is_some_and(|met| met.disk == incarnation.disk)
+        self.0.get(&incarnation.id).is_some_and(|hellos| hellos.disk == incarnation.disk)
     }
 
     /// Records that the peer voted for this node in `term`.
-    pub(in crate::raft) fn voted(&mut self, from: Incarnation, term: Term) {
-        self.note(from, Known { term, voted: term, ..Known::default() });
+    pub(in crate::raft) fn on_vote(&mut self, from: Incarnation, term: Term) {
+        self.merge_known(from, Known { term, voted: term, ..Known::default() });
     }
 
     /// Records that the peer responded in `term`, and holds the committed entries up to `held`.
-    pub(in crate::raft) fn followed(&mut self, from: Incarnation, term: Term, held: Index) {
-        self.note(from, Known { term, held, ..Known::default() });
+    pub(in crate::raft) fn on_response(&mut self, from: Incarnation, term: Term, held: Index) {
+        self.merge_known(from, Known { term, held, ..Known::default() });
     }
 
     /// Records that the peer leads, and holds the committed entries up to `held`.
-    pub(in crate::raft) fn led(&mut self, from: Incarnation, held: Index) {
-        if let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) {
-            met.known.held = met.known.held.max(held);
+    pub(in crate::raft) fn on_leading(&mut self, from: Incarnation, held: Index) {
+        if let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) {
+            hellos.known.held = hellos.known.held.max(held);
         }
     }
 
-    fn note(&mut self, from: Incarnation, news: Known) {
-        let Some(met) = self.0.get_mut(&from.id).filter(|met| met.disk == from.disk) else { return };
-        if let Some(calls) = met.calls
-            && met.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
+    fn merge_known(&mut self, from: Incarnation, update: Known) {
+        let Some(hellos) = self.0.get_mut(&from.id).filter(|hellos| hellos.disk == from.disk) else { return };
+        if let Some(calls) = hellos.calls
+            && hellos.took_part.is_none_or(|last| last != calls && last.count <= calls.count)
         {
-            met.before = met.took_part.replace(calls);
+            hellos.before = hellos.took_part.replace(calls);
         }
-        let known = &mut met.known;
-        known.term = known.term.max(news.term);
-        known.voted = known.voted.max(news.voted);
-        known.held = known.held.max(news.held);
+        let known = &mut hellos.known;
+        known.term = known.term.max(update.term);
+        known.voted = known.voted.max(update.voted);
+        known.held = known.held.max(update.held);
     }
 
     /// What to tell the run `start` of this incarnation.
     pub(in crate::raft) fn of(&self, incarnation: Incarnation, start: Start) -> Option<Known> {
-        let met = self.0.get(&incarnation.id).filter(|met| met.disk == incarnation.disk)?;
+        let hellos = self.0.get(&incarnation.id).filter(|hellos| hellos.disk == incarnation.disk)?;
         // With equal boot counters, a run that returns after another has taken part shows that there are two processes.
-        let is_back = met.before == Some(start) && met.took_part != Some(start);
-        let followed = is_back || met.took_part.is_some_and(|last| last.count > start.count);
-        Some(Known { followed, ..met.known })
+        let is_back = hellos.before == Some(start) && hellos.took_part != Some(start);
+        let followed = is_back || hellos.took_part.is_some_and(|last| last.count > start.count);
+        Some(Known { followed, ..hellos.known })
     }
 }
 
@@ -188,26 +189,29 @@ mod tests {
 
     const THIRD: Incarnation = Incarnation { id: NodeId(3), disk: DiskId([3; 16]) };
     const KNOWN: Known = Known { followed: false, term: Term(5), voted: Term(5), held: Index(90) };
-    const SHOWN: Shown =
-        Shown { term: Term(5), vote: Some(NodeId(1)), last: Position { index: Index(90), term: Term(4) } };
+    const SHOWN: DirectoryState = DirectoryState {
+        term: Term(5),
+        vote: Some(NodeId(1)),
+        last: Position { index: Index(90), term: Term(4) },
+    };
 
     const fn start(count: u64, mark: u16) -> Start {
         Start { count, mark }
     }
 
     #[track_caller]
-    fn check(known: Known, shown: Shown, expected: Option<Loss>) {
-        assert_eq!(known.missing(NodeId(1), shown), expected, "{known:?} {shown:?}");
+    fn check(known: Known, shown: DirectoryState, expected: Option<Loss>) {
+        assert_eq!(known.find_loss(NodeId(1), shown), expected, "{known:?} {shown:?}");
     }
 
     #[test]
     fn an_answer_that_outruns_its_call_does_not_speak_for_a_copy() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (original, copy) = (Start { count: 1, mark: 7 }, Start { count: 2, mark: 8 });
-        let mut others = Memories::default();
-        others.called(incarnation, copy, |_| true);
-        others.connected(incarnation);
-        others.followed(incarnation, Term(3), Index(9));
+        let mut others = PeerMemories::default();
+        others.on_call(incarnation, copy, |_| true);
+        others.on_connected(incarnation);
+        others.on_response(incarnation, Term(3), Index(9));
         assert_eq!(
             others.of(incarnation, original),
             Some(Known { term: Term(3), held: Index(9), ..Known::default() })
@@ -216,49 +220,57 @@ mod tests {
 
     #[test]
     fn a_disk_that_is_what_it_was_can_show_all_that_is_known_of_it() {
-        check(Known::default(), Shown { term: Term(0), vote: None, last: Position::ZERO }, None);
+        check(Known::default(), DirectoryState { term: Term(0), vote: None, last: Position::ZERO }, None);
         check(KNOWN, SHOWN, None);
         // Later it has gone on, and voted for others.
-        check(KNOWN, Shown { term: Term(6), vote: Some(NodeId(2)), last: Position::new(91, 6) }, None);
+        check(
+            KNOWN,
+            DirectoryState { term: Term(6), vote: Some(NodeId(2)), last: Position::new(91, 6) },
+            None,
+        );
     }
 
     #[test]
     fn whatever_it_lacks_is_named() {
         check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::Followed));
         let last = Position::new(89, 4);
-        check(KNOWN, Shown { last, ..SHOWN }, Some(Loss::Entries { held: Index(90), last: Index(89) }));
+        check(
+            KNOWN,
+            DirectoryState { last, ..SHOWN },
+            Some(Loss::Entries { held: Index(90), last: Index(89) }),
+        );
         let term = Term(4);
-        check(KNOWN, Shown { term, ..SHOWN }, Some(Loss::Term { had: Term(5), has: term }));
-        check(KNOWN, Shown { vote: None, ..SHOWN }, Some(Loss::Vote { term: Term(5) }));
-        check(KNOWN, Shown { vote: Some(NodeId(2)), ..SHOWN }, Some(Loss::Vote { term: Term(5) }));
+        check(KNOWN, DirectoryState { term, ..SHOWN }, Some(Loss::Term { had: Term(5), has: term }));
+        check(KNOWN, DirectoryState { vote: None, ..SHOWN }, Some(Loss::Vote { term: Term(5) }));
+        check(KNOWN, DirectoryState { vote: Some(NodeId(2)), ..SHOWN }, Some(Loss::Vote { term: Term(5) }));
     }
 
     #[test]
     fn what_was_heard_belongs_to_the_disk_that_said_it() {
-        let (mut others, first) = (Memories::default(), start(7, 0));
-        others.followed(THIRD, Term(5), Index(9));
+        let (mut others, first) = (PeerMemories::default(), start(7, 0));
+        others.on_response(THIRD, Term(5), Index(9));
         assert_eq!(others.of(THIRD, first), None, "it never called");
-        others.called(THIRD, first, |_| true);
+        others.on_call(THIRD, first, |_| true);
         assert_eq!(others.of(THIRD, first), Some(Known::default()));
-        others.followed(THIRD, Term(5), Index(9));
-        others.voted(THIRD, Term(4));
+        others.on_response(THIRD, Term(5), Index(9));
+        others.on_vote(THIRD, Term(4));
         let known = Known { followed: false, term: Term(5), voted: Term(4), held: Index(9) };
         assert_eq!(others.of(THIRD, first), Some(known));
         let other = Incarnation { disk: DiskId([4; 16]), ..THIRD };
-        others.voted(other, Term(9));
+        others.on_vote(other, Term(9));
         assert_eq!((others.of(other, first), others.of(THIRD, first)), (None, Some(known)));
-        others.called(other, first, |_| true);
+        others.on_call(other, first, |_| true);
         assert_eq!((others.of(other, first), others.of(THIRD, first)), (Some(Known::default()), None));
     }
 
     /// Calls from these starts, each of which takes part or not; then who is told that another one followed.
     #[track_caller]
     fn follow(starts: &[(Start, bool)], told: &[Start], not_told: &[Start]) {
-        let mut others = Memories::default();
+        let mut others = PeerMemories::default();
         for (start, takes_part) in starts {
-            others.called(THIRD, *start, |_| true);
+            others.on_call(THIRD, *start, |_| true);
             if *takes_part {
-                others.followed(THIRD, Term(5), Index(9));
+                others.on_response(THIRD, Term(5), Index(9));
             }
         }
         let is_told = |start: &Start| others.of(THIRD, *start).is_some_and(|known| known.followed);
@@ -280,9 +292,9 @@ mod tests {
 
     #[test]
     fn who_has_left_makes_way() {
-        let (mut others, first) = (Memories::default(), start(1, 0));
+        let (mut others, first) = (PeerMemories::default(), start(1, 0));
         for id in 1..=MEMBERS_MAX as u64 + 1 {
-            others.called(Incarnation { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));
+            others.on_call(Incarnation { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));
         }
         let of = |id| others.of(Incarnation { id: NodeId(id), ..THIRD }, first).is_some();
         assert_eq!((of(2), of(3), of(MEMBERS_MAX as u64 + 1)), (false, true, true));

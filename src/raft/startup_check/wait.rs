@@ -6,7 +6,7 @@
 //! 3. The node neither votes nor campaigns for a log that is less up to date than the longest log in any greeting, until it holds
 //!    all that a leader has committed in that leader's term: the entries that it lost may survive on that one voter alone. That
 //!    voter may have died since, so without a leader this restriction expires after
-//!    [`Config::longest_log_counts`](crate::raft::config::Config::longest_log_counts).
+//!    [`Config::vote_restriction_timeout`](crate::raft::config::Config::vote_restriction_timeout).
 
 use std::collections::BTreeSet;
 
@@ -44,7 +44,7 @@ impl StartupCheck {
     }
 
     /// Records a greeting from a node in `term`, whose log ends in `last` and whose newest configuration has `voters`.
-    pub(in crate::raft) fn greeted(
+    pub(in crate::raft) fn on_greeting(
         &mut self,
         by: Incarnation,
         term: Term,
@@ -54,14 +54,14 @@ impl StartupCheck {
         self.greeted.insert(by);
         self.voters.extend(voters);
         self.term = self.term.max(term);
-        if end(last) > end(self.longest) {
+        if election_rank(last) > election_rank(self.longest) {
             self.longest = last;
         }
     }
 
     /// Whether a greeting is outstanding from a voter of our newest configuration or a peer's. `greets`: whether a node supports
     /// greetings.
-    pub(in crate::raft) fn waits(
+    pub(in crate::raft) fn has_outstanding_greeting(
         &self,
         own: Incarnation,
         configuration: &Configuration,
@@ -79,12 +79,12 @@ impl StartupCheck {
 
     /// Whether a log that ends in `last` is at least as up to date as the longest one.
     pub(in crate::raft) fn supports(&self, last: Position) -> bool {
-        end(last) >= end(self.longest)
+        election_rank(last) >= election_rank(self.longest)
     }
 }
 
 /// The key by which elections compare logs (Raft paper 5.4.1).
-fn end(last: Position) -> (Term, Index) {
+fn election_rank(last: Position) -> (Term, Index) {
     (last.term, last.index)
 }
 
@@ -105,12 +105,14 @@ mod tests {
     #[test]
     fn every_voter_is_waited_for_that_can_greet() {
         let mut call = StartupCheck::new(9);
-        let waits = |call: &StartupCheck| call.waits(incarnation(1, 1), &first(3), |id| id != NodeId(3));
+        let waits = |call: &StartupCheck| {
+            call.has_outstanding_greeting(incarnation(1, 1), &first(3), |id| id != NodeId(3))
+        };
         assert!(waits(&call));
-        assert!(!call.waits(incarnation(1, 1), &first(1), |_| true), "a node alone");
-        call.greeted(incarnation(2, 2), Term(1), Position::ZERO, &[]);
+        assert!(!call.has_outstanding_greeting(incarnation(1, 1), &first(1), |_| true), "a node alone");
+        call.on_greeting(incarnation(2, 2), Term(1), Position::ZERO, &[]);
         assert!(!waits(&call), "node 3 speaks the first protocol");
-        assert!(call.waits(incarnation(1, 1), &first(3), |_| true));
+        assert!(call.has_outstanding_greeting(incarnation(1, 1), &first(3), |_| true));
     }
 
     #[test]
@@ -118,25 +120,26 @@ mod tests {
         let mut call = StartupCheck::new(9);
         let mut configuration = first(2);
         configuration.members.get_mut(&NodeId(2)).unwrap().disk = incarnation(2, 2).disk;
-        let waits = |call: &StartupCheck| call.waits(incarnation(1, 1), &configuration, |_| true);
-        call.greeted(incarnation(2, 7), Term(1), Position::ZERO, &[]);
+        let waits =
+            |call: &StartupCheck| call.has_outstanding_greeting(incarnation(1, 1), &configuration, |_| true);
+        call.on_greeting(incarnation(2, 7), Term(1), Position::ZERO, &[]);
         assert!(waits(&call), "another disk of node 2 knows nothing of us");
-        call.greeted(
+        call.on_greeting(
             incarnation(2, 2),
             Term(1),
             Position::ZERO,
             &[incarnation(1, 1), incarnation(2, 2), incarnation(4, 4)],
         );
         assert!(waits(&call), "node 4 votes by now");
-        call.greeted(incarnation(4, 4), Term(1), Position::ZERO, &[]);
+        call.on_greeting(incarnation(4, 4), Term(1), Position::ZERO, &[]);
         assert!(!waits(&call));
     }
 
     #[test]
     fn the_highest_term_and_the_longest_log_count() {
         let mut call = StartupCheck::new(9);
-        call.greeted(incarnation(2, 2), Term(7), Position::new(5, 4), &[]);
-        call.greeted(incarnation(3, 3), Term(6), Position::new(9, 3), &[]);
+        call.on_greeting(incarnation(2, 2), Term(7), Position::new(5, 4), &[]);
+        call.on_greeting(incarnation(3, 3), Term(6), Position::new(9, 3), &[]);
         assert_eq!(call.term, Term(7));
         assert!(call.supports(Position::new(5, 4)) && call.supports(Position::new(1, 5)));
         assert!(!call.supports(Position::new(9, 3)) && !call.supports(Position::new(4, 4)));

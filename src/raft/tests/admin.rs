@@ -23,11 +23,11 @@ fn assert_refused(response: Result<(), AdminError>, reason: &str) {
 #[test]
 fn a_quota_raises_the_cluster_version_first() {
     let (mut cluster, quota) = (static_cluster(3, Version::V2), AdminRequest::Quota(Some(4096)));
-    assert!(matches!(node(&mut cluster, 1).is_raised(), Err(AdminError::UnderWay { .. })));
+    assert!(matches!(node(&mut cluster, 1).check_version_raised(), Err(AdminError::UnderWay { .. })));
     assert_eq!(request(&mut cluster, &quota), under_way("a quorum to commit entry 3"));
     let raised = configuration(&mut cluster);
     assert_eq!((raised.cluster_version, raised.quota), (Version::V2, None));
-    assert_eq!(node(&mut cluster, 1).is_raised(), Ok(()));
+    assert_eq!(node(&mut cluster, 1).check_version_raised(), Ok(()));
     assert_eq!(request_twice(&mut cluster, &quota), Ok(()));
     assert_eq!(node(&mut cluster, 2).configuration().quota, Some(4096));
 }
@@ -37,7 +37,7 @@ fn a_member_of_protocol_1_blocks_a_quota() {
     let mut cluster = static_cluster(3, Version::V1);
     let older = Err(AdminError::Older { ids: vec![LEADER] });
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(Some(4096))), older);
-    assert_eq!(node(&mut cluster, 1).is_raised(), older);
+    assert_eq!(node(&mut cluster, 1).check_version_raised(), older);
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(None)), Ok(()), "it is the default");
 }
 

@@ -367,7 +367,7 @@ impl Cluster {
         let member = self.member(id);
         member.disk.read_ends();
         if let Some(raft) = &mut member.raft {
-            raft.evicted_arrived();
+            raft.on_evicted_read();
         }
         self.pump(id);
     }
@@ -428,8 +428,10 @@ impl Cluster {
                 let is_named = |lost: &Incarnation| {
                     lost.id == incarnation.id && [lost.disk, ANY_DISK].contains(&incarnation.disk)
                 };
-                let was_on =
-                    self.lost.iter().any(|(lost, disk)| is_named(lost) && disk.holds(entry.position));
+                let was_on = self
+                    .lost
+                    .iter()
+                    .any(|(lost, disk)| is_in_configuration(lost) && disk.holds(entry.position));
                 was_on || self.is_on(incarnation, entry.position)
             };
             let by_its_own = raft

@@ -8,7 +8,7 @@ use super::steady::{
     LEADER, UNHEARD, commit, configuration, dynamic_cluster, incarnation, newcomer, node, pass, request,
     request_twice, static_cluster,
 };
-use crate::raft::membership::configuration::{GONE, MEMBERS_MAX, Role};
+use crate::raft::membership::configuration::{LOST_DISK, MEMBERS_MAX, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{Incarnation, Version};
 
@@ -70,9 +70,9 @@ fn an_empty_initial_member_counts_as_lost_once_it_has_timed_out() {
     let (mut cluster, join) = (static_cluster(3, Version::V2), AdminRequest::Join(newcomer(3)));
     assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
     cluster.crash(NodeId(3), 0);
-    pass(&mut cluster, config(LEADER).silence());
+    pass(&mut cluster, config(LEADER).replacement_wait());
     assert!(matches!(request(&mut cluster, &join), Err(AdminError::UnderWay { .. })));
-    assert_eq!(configuration(&mut cluster).disk_of(NodeId(3)), Some(GONE));
+    assert_eq!(configuration(&mut cluster).disk_of(NodeId(3)), Some(LOST_DISK));
 }
 
 #[test]
@@ -145,6 +145,6 @@ fn the_initial_voters_are_promoted_together() {
         assert!(request(&mut cluster, &AdminRequest::Join(newcomer(id))).is_err());
         pass(&mut cluster, 30);
         assert_eq!(node(&mut cluster, id).configuration().voters().count(), voters);
-        assert!(node(&mut cluster, id).is_named());
+        assert!(node(&mut cluster, id).is_in_configuration());
     }
 }

@@ -86,7 +86,7 @@ fn a_leader_that_hangs_while_reading_makes_way_until_it_has_read() {
     assert_eq!(ticks, 81, "eight of the shortest election timeouts");
     (0..1_000).for_each(|_| raft.tick());
     assert_eq!(raft.soft_state().role, RoleKind::Follower);
-    raft.evicted_arrived();
+    raft.on_evicted_read();
     (0..20).for_each(|_| raft.tick());
     assert_eq!(raft.soft_state().role, RoleKind::PreCandidate);
 }

@@ -40,20 +40,20 @@ fn a_lookup_tells_compacted_entries_from_absent_ones() {
 #[test]
 fn a_wait_for_commits_is_futile_only_without_a_leader() {
     let mut cluster = dynamic_cluster(3);
-    assert!(!node(&mut cluster, 1).waits_in_vain());
-    assert!(!node(&mut cluster, 2).waits_in_vain());
+    assert!(!node(&mut cluster, 1).is_commit_wait_futile());
+    assert!(!node(&mut cluster, 2).is_commit_wait_futile());
     cluster.cut.insert((LEADER, NodeId(2)));
     pass(&mut cluster, config(LEADER).election_ticks.1.into());
-    assert!(node(&mut cluster, 2).waits_in_vain());
+    assert!(node(&mut cluster, 2).is_commit_wait_futile());
     cluster.cut.clear();
     pass(&mut cluster, 3);
-    assert!(!node(&mut cluster, 2).waits_in_vain());
+    assert!(!node(&mut cluster, 2).is_commit_wait_futile());
 }
 
 #[test]
 fn the_quorum_spares_the_followers_with_the_lowest_ids() {
     let spared = |cluster: &mut Cluster| -> Vec<u64> {
-        (1..=5).filter(|id| node(cluster, *id).may_fall_silent()).collect()
+        (1..=5).filter(|id| node(cluster, *id).is_spare_follower()).collect()
     };
     assert!(spared(&mut Cluster::new(5, config)).is_empty(), "there is no leader");
     let mut cluster = dynamic_cluster(5);
@@ -70,13 +70,13 @@ fn the_quorum_spares_the_followers_with_the_lowest_ids() {
 fn an_idle_leader_acts_at_its_next_heartbeat() {
     let mut cluster = dynamic_cluster(3);
     for _ in 0..2 {
-        for _ in 0..node(&mut cluster, 1).acts_in() {
+        for _ in 0..node(&mut cluster, 1).ticks_until_due() {
             assert!(cluster.network.is_empty());
             cluster.tick(LEADER);
         }
         assert_eq!(cluster.network.len(), 2, "one heartbeat for each follower");
         settle(&mut cluster);
-        assert_eq!(node(&mut cluster, 1).acts_in(), config(LEADER).heartbeat_ticks);
+        assert_eq!(node(&mut cluster, 1).ticks_until_due(), config(LEADER).heartbeat_ticks);
     }
 }
 
@@ -84,24 +84,24 @@ fn an_idle_leader_acts_at_its_next_heartbeat() {
 fn a_leader_with_unfinished_work_acts_at_every_tick() {
     let idle = || {
         let mut cluster = dynamic_cluster(3);
-        assert!(node(&mut cluster, 1).acts_in() > 1);
+        assert!(node(&mut cluster, 1).ticks_until_due() > 1);
         cluster
     };
     let mut cluster = idle();
     node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
-    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "an entry is uncommitted");
+    assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "an entry is uncommitted");
     settle(&mut cluster);
-    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "the followers do not know the commit index");
+    assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "the followers do not know the commit index");
 
     let mut cluster = idle();
     cluster.crash(NodeId(3), 0);
     node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
     pass(&mut cluster, 6);
-    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "a follower lags");
+    assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "a follower lags");
 
     let mut cluster = idle();
     assert!(node(&mut cluster, 1).transfer_leadership());
-    assert_eq!(node(&mut cluster, 1).acts_in(), 1, "a transfer is in progress");
+    assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "a transfer is in progress");
 }
 
 #[test]

@@ -37,19 +37,19 @@ fn a_new_log_limit_applies_to_the_next_proposal() {
     let mut cluster = dynamic_cluster(3);
     let leader = node(&mut cluster, 1);
     let bytes = leader.raft_state_bytes();
-    leader.bound_log(Some(bytes));
+    leader.set_log_bound(Some(bytes));
     assert_eq!(leader.propose(entry::command(b"x")), Err(ProposeError::LogFull { bytes, max: bytes }));
-    leader.bound_log(Some(bytes + 1));
+    leader.set_log_bound(Some(bytes + 1));
     assert!(leader.propose(entry::command(b"x")).is_ok());
 }
 
 #[test]
 fn a_follower_reports_room_when_its_log_limit_is_lifted() {
     let mut raft = follower_of_two(&[1], 1000);
-    raft.bound_log(Some(1));
+    raft.set_log_bound(Some(1));
     from_leader(&mut raft, 2, append(&[2]));
     assert_eq!(responses(&mut raft), [accepted(1, true)]);
-    raft.bound_log(None);
+    raft.set_log_bound(None);
     assert_eq!(responses(&mut raft), [accepted(1, false)]);
 }
 

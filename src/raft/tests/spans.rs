@@ -43,7 +43,7 @@ fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
 
 #[test]
 fn spans_wait_until_every_member_has_supported_them_for_the_whole_probation() {
-    let (mut cluster, probation) = (three(Version::V2), config(NodeId(1)).probation());
+    let (mut cluster, upgrade_wait) = (three(Version::V2), config(NodeId(1)).upgrade_wait());
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         let raft = leader(cluster);
@@ -53,13 +53,17 @@ fn spans_wait_until_every_member_has_supported_them_for_the_whole_probation() {
         assert_eq!(refusal, (version != Version::V3).then_some(ProposeError::OwnKind));
         version
     };
-    assert_eq!(version_after(&mut cluster, probation + 100), Version::V2);
+    assert_eq!(version_after(&mut cluster, upgrade_wait + 100), Version::V2);
     restart(&mut cluster, NodeId(3), Version::V3);
-    assert_eq!(version_after(&mut cluster, probation - 100), Version::V2);
+    assert_eq!(version_after(&mut cluster, upgrade_wait - 100), Version::V2);
     cluster.crash(NodeId(3), usize::MAX);
-    assert_eq!(version_after(&mut cluster, probation + 100), Version::V2, "it may be rolled back just now");
+    assert_eq!(
+        version_after(&mut cluster, upgrade_wait + 100),
+        Version::V2,
+        "it may be rolled back just now"
+    );
     restart(&mut cluster, NodeId(3), Version::V3);
-    assert_eq!(version_after(&mut cluster, probation + 100), Version::V3);
+    assert_eq!(version_after(&mut cluster, upgrade_wait + 100), Version::V3);
 }
 
 #[test]
@@ -75,7 +79,7 @@ fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
 
 #[test]
 fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
-    let probation = config(NodeId(1)).probation();
+    let upgrade_wait = config(NodeId(1)).upgrade_wait();
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         leader(cluster).configuration().cluster_version
@@ -84,9 +88,9 @@ fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
     for old in [Version::V2, Version::V3] {
         let mut cluster = three(old);
         [1, 2].into_iter().for_each(|id| restart(&mut cluster, NodeId(id), Version::V4));
-        assert_eq!(version_after(&mut cluster, probation + 100), old);
+        assert_eq!(version_after(&mut cluster, upgrade_wait + 100), old);
         restart(&mut cluster, NodeId(3), Version::V4);
-        assert_eq!(version_after(&mut cluster, probation - 100), old);
+        assert_eq!(version_after(&mut cluster, upgrade_wait - 100), old);
         assert_eq!(version_after(&mut cluster, 200), Version::V4);
     }
 }

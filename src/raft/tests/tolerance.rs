@@ -55,7 +55,7 @@ fn a_reconnected_voter_counts_once_it_has_shown_its_log() {
 #[test]
 fn a_confirmation_needs_the_round_the_entries_and_a_working_disk() {
     let mut peer = Progress::new(Index(9), Limits { count_max: 8, bytes_max: 1000 }, 0);
-    assert!(peer.accepted(Index(9), false, Index(0), Index(9)));
+    assert!(peer.on_accepted(Index(9), false, Index(0), Index(9)));
     peer.round = 2;
     assert!(peer.confirms(2, Index(9)));
     assert!(!peer.confirms(3, Index(9)));

@@ -8,7 +8,7 @@ use super::cluster::Cluster;
 use crate::raft::entry::{self, Kind};
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::message::AppendOutcome;
-use crate::raft::{Append, Body, Forgot, Known, Message, Ready, RoleKind, SoftState};
+use crate::raft::{Append, Body, Known, Message, Ready, RoleKind, SoftState, StaleDirectoryReport};
 
 pub(super) fn role(role: RoleKind) -> &'static str {
     match role {
@@ -137,7 +137,7 @@ impl Cluster {
             let (acknowledged, shown) = (regression.acknowledged, regression.shown);
             self.say(format!("n{id} sees n{} show {shown} after {acknowledged}", regression.peer));
         }
-        if let Some(Forgot { by, loss }) = ready.forgot {
+        if let Some(StaleDirectoryReport { by, loss }) = ready.forgot {
             self.say(format!("n{id} hears of n{by}: {loss}"));
         }
         if let Some(SoftState { term, leader, role: kind }) = ready.status {

@@ -49,13 +49,13 @@ fn a_damaged_directory_is_where_it_was_or_wholly_aside() {
     let first = damage(&fs);
     set_aside(&fs, dir).unwrap();
     assert_eq!(files(&fs, aside), first);
-    assert!(files(&fs, dir).is_empty() && files(&fs, &dir.join(PART)).is_empty());
+    assert!(files(&fs, dir).is_empty() && files(&fs, &dir.join(STAGING_DIR)).is_empty());
     let second = damage(&fs);
     fs.put(&dir.join("notes"), b"somebody's".to_vec());
-    fs.keep_photos();
+    fs.record_states();
     set_aside(&fs, dir).unwrap();
     let mut outcomes = [0; 2];
-    for (call, photo) in fs.take_photos() {
+    for (call, photo) in fs.take_recorded_states() {
         for after in photo.cuts(64, call).chain([photo.kill()]) {
             match open(&after, dir) {
                 Ok(_) => {
@@ -74,7 +74,7 @@ fn a_damaged_directory_is_where_it_was_or_wholly_aside() {
                 Err(error) => panic!("after call {call}: {error}"),
             }
             assert_eq!(after.peek(&dir.join("notes")).unwrap(), b"somebody's");
-            assert!(files(&after, &dir.join(PART)).is_empty());
+            assert!(files(&after, &dir.join(STAGING_DIR)).is_empty());
         }
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
@@ -98,5 +98,5 @@ fn real_files_are_set_aside_and_cleared() {
     let there = crate::verify(OsFs, &dir.join(DAMAGED), |_| {}).unwrap();
     assert_eq!(there.hard_state.term, Term(1));
     clear_aside(&fs, dir).unwrap();
-    assert!(!dir.join(DAMAGED).exists() && !dir.join(PART).exists());
+    assert!(!dir.join(DAMAGED).exists() && !dir.join(STAGING_DIR).exists());
 }

@@ -11,30 +11,30 @@ use super::{ModelFile, ModelFs, ModelLock, ModelTemp, State};
 use crate::fs::{Claim, File, Fs, LOCK, LockError};
 
 /// What a sync does with the dirty data.
-enum SyncFate {
+enum SyncOutcome {
     Whole,
     Dropped(Option<Random>),
     Lied(Random),
     Strayed(Random),
 }
 
-fn sync_fate(effect: Option<Effect>) -> (SyncFate, io::Result<()>) {
+fn sync_outcome(effect: Option<Effect>) -> (SyncOutcome, io::Result<()>) {
     match effect {
-        None | Some(Effect::Short | Effect::Misread(_)) => (SyncFate::Whole, Ok(())),
-        Some(Effect::SyncLied(seed)) => (SyncFate::Lied(Random::new(seed)), Ok(())),
-        Some(Effect::SyncStrayed(seed)) => (SyncFate::Strayed(Random::new(seed)), Ok(())),
-        Some(effect @ Effect::SyncKept) => (SyncFate::Whole, Err(effect.error())),
+        None | Some(Effect::Short | Effect::Misread(_)) => (SyncOutcome::Whole, Ok(())),
+        Some(Effect::SyncLied(seed)) => (SyncOutcome::Lied(Random::new(seed)), Ok(())),
+        Some(Effect::SyncStrayed(seed)) => (SyncOutcome::Strayed(Random::new(seed)), Ok(())),
+        Some(effect @ Effect::SyncKept) => (SyncOutcome::Whole, Err(effect.error())),
         Some(effect @ (Effect::SyncDropped | Effect::Eio | Effect::Enospc)) => {
-            (SyncFate::Dropped(None), Err(effect.error()))
+            (SyncOutcome::Dropped(None), Err(effect.error()))
         }
         Some(effect @ Effect::SyncDroppedSome(seed)) => {
-            (SyncFate::Dropped(Some(Random::new(seed))), Err(effect.error()))
+            (SyncOutcome::Dropped(Some(Random::new(seed))), Err(effect.error()))
         }
     }
 }
 
 /// The result of a call that can only succeed or fail outright.
-fn plain(effect: Option<Effect>) -> io::Result<()> {
+fn plain_result(effect: Option<Effect>) -> io::Result<()> {
     match effect {
         Some(effect @ (Effect::Eio | Effect::Enospc)) => Err(effect.error()),
         Some(Effect::Short | Effect::SyncDropped | Effect::SyncDroppedSome(_) | Effect::SyncKept)
@@ -46,14 +46,14 @@ fn plain(effect: Option<Effect>) -> io::Result<()> {
 impl File for ModelFile {
     fn len(&self) -> io::Result<u64> {
         self.fs.call(Op::Len, &self.path, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             Ok(state.inode(self.inode)?.cached.len() as u64)
         })
     }
 
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
         self.fs.call(Op::ReadAt, &self.path, Some((offset, buf.len())), |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             let short = effect == Some(Effect::Short);
             let inode = state.inode(self.inode)?;
             if inode.touches_unreadable(offset, buf.len()) {
@@ -77,14 +77,14 @@ impl File for ModelFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.fs.call(Op::SyncData, &self.path, None, |state, effect| {
-            let (fate, result) = sync_fate(effect);
+            let (outcome, result) = sync_outcome(effect);
             let inode = state.inode(self.inode)?;
-            match fate {
-                SyncFate::Whole => inode.sync(),
-                SyncFate::Dropped(None) => inode.sync_dropping(|| false),
-                SyncFate::Dropped(Some(mut random)) => inode.sync_dropping(|| random.one_in(2)),
-                SyncFate::Lied(mut random) => inode.sync_lying(|| random.one_in(2)),
-                SyncFate::Strayed(mut random) => state.disk.sync_straying(self.inode, &mut random),
+            match outcome {
+                SyncOutcome::Whole => inode.sync(),
+                SyncOutcome::Dropped(None) => inode.sync_dropping(|| false),
+                SyncOutcome::Dropped(Some(mut random)) => inode.sync_dropping(|| random.one_in(2)),
+                SyncOutcome::Lied(mut random) => inode.sync_lying(|| random.one_in(2)),
+                SyncOutcome::Strayed(mut random) => state.disk.sync_misdirected(self.inode, &mut random),
             }
             result
         })
@@ -92,10 +92,10 @@ impl File for ModelFile {
 
     fn map(&self) -> io::Result<Bytes> {
         self.fs.call(Op::Map, &self.path, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             let mut image = state.inode(self.inode)?.cached.to_vec();
             if let Some(Effect::Misread(seed)) = effect {
-                misread(&mut image, Random::new(seed));
+                flip_read_bit(&mut image, Random::new(seed));
             }
             Ok(image.into())
         })
@@ -103,7 +103,7 @@ impl File for ModelFile {
 }
 
 /// Flips one bit in the bytes before the trailing zeros.
-fn misread(bytes: &mut [u8], mut random: Random) {
+fn flip_read_bit(bytes: &mut [u8], mut random: Random) {
     let end = bytes.iter().rposition(|byte| *byte != 0).map_or(0, |last| last as u64 + 1);
     if let Some(byte) = bytes.get_mut(random.below(end) as usize) {
         *byte ^= 1 << random.below(8);
@@ -164,7 +164,7 @@ impl Fs for ModelFs {
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
         self.call(Op::CreateDirAll, dir, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             state.disk.directories.insert(dir.to_path_buf());
             Ok(())
         })
@@ -172,7 +172,7 @@ impl Fs for ModelFs {
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
         self.call(Op::List, dir, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -185,7 +185,7 @@ impl Fs for ModelFs {
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<ModelFile> {
         self.call(Op::Open, path, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
             state.file(self, inode, path, writable)
         })
@@ -193,7 +193,7 @@ impl Fs for ModelFs {
 
     fn temp(&self, dir: &Path) -> io::Result<ModelTemp> {
         self.call(Op::Temp, dir, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -206,7 +206,7 @@ impl Fs for ModelFs {
     fn persist(&self, mut temp: ModelTemp, to: &Path) -> io::Result<ModelFile> {
         let from = temp.file.path.clone();
         self.call(Op::Persist, to, None, |state, effect| {
-            let failed = plain(effect);
+            let failed = plain_result(effect);
             // A rename that finds no space changes nothing.
             if failed.is_ok() || effect != Some(Effect::Enospc) && state.random.one_in(2) {
                 state.disk.rename(&from, to);
@@ -220,7 +220,7 @@ impl Fs for ModelFs {
     fn retire(&self, path: &Path) -> io::Result<ModelTemp> {
         self.call(Op::Persist, path, None, |state, effect| {
             let inode = state.disk.find(path).ok_or(io::ErrorKind::NotFound)?;
-            let (to, failed) = (temp_name(state, path.parent().unwrap_or(path)), plain(effect));
+            let (to, failed) = (temp_name(state, path.parent().unwrap_or(path)), plain_result(effect));
             if failed.is_ok() || effect != Some(Effect::Enospc) && state.random.one_in(2) {
                 state.disk.rename(path, &to);
             }
@@ -231,14 +231,14 @@ impl Fs for ModelFs {
 
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.call(Op::Remove, path, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             if state.disk.unlink(path) { Ok(()) } else { Err(io::ErrorKind::NotFound.into()) }
         })
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
         self.call(Op::Link, to, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             if state.disk.find(to).is_some() {
                 return Err(io::ErrorKind::AlreadyExists.into());
             }
@@ -248,17 +248,19 @@ impl Fs for ModelFs {
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
         // The directory stays: names that a power cut brings back need it.
-        self.call(Op::RemoveDir, dir, None, |_, effect| plain(effect))
+        self.call(Op::RemoveDir, dir, None, |_, effect| plain_result(effect))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         self.call(Op::SyncDir, dir, None, |state, effect| {
-            let (fate, result) = sync_fate(effect);
-            match fate {
+            let (outcome, result) = sync_outcome(effect);
+            match outcome {
                 // `Lied` and `Strayed` affect sectors, and a model directory has none.
-                SyncFate::Whole | SyncFate::Lied(_) | SyncFate::Strayed(_) => state.disk.sync_directory(dir),
-                SyncFate::Dropped(None) => state.disk.sync_directory_dropping(dir, || false),
-                SyncFate::Dropped(Some(mut random)) => {
+                SyncOutcome::Whole | SyncOutcome::Lied(_) | SyncOutcome::Strayed(_) => {
+                    state.disk.sync_directory(dir)
+                }
+                SyncOutcome::Dropped(None) => state.disk.sync_directory_dropping(dir, || false),
+                SyncOutcome::Dropped(Some(mut random)) => {
                     state.disk.sync_directory_dropping(dir, || random.one_in(2));
                 }
             }
@@ -272,7 +274,7 @@ impl Fs for ModelFs {
 
     fn claim(&self, dir: &Path, claim: Claim) -> Result<ModelLock, LockError> {
         let held = self.call(Op::Lock, dir, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             if !state.disk.directories.contains(dir) {
                 return Err(io::ErrorKind::NotFound.into());
             }
@@ -298,14 +300,14 @@ impl Fs for ModelFs {
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
         self.call(Op::AvailableSpace, dir, None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             Ok(state.quota.map_or(u64::MAX, |quota| quota.saturating_sub(state.disk.used())))
         })
     }
 
     fn entropy(&self) -> io::Result<[u8; 16]> {
         self.call(Op::Entropy, Path::new(""), None, |state, effect| {
-            plain(effect)?;
+            plain_result(effect)?;
             let mut bytes = [0; 16];
             bytes[..8].copy_from_slice(&state.random.next_u64().to_le_bytes());
             bytes[8..].copy_from_slice(&state.random.next_u64().to_le_bytes());

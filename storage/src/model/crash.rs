@@ -21,36 +21,37 @@ pub enum Cut {
 
 /// One unsynced item that a power cut may keep or lose.
 #[derive(Clone, Debug)]
-enum Fact {
+enum UnsyncedItem {
     Length(InodeId),
     Sector(InodeId, u64),
-    Name(PathBuf),
+    DirEntry(PathBuf),
 }
 
 /// All unsynced items, each with its number of possible outcomes.
-pub(super) struct Facts(Vec<(Fact, u64)>);
+pub(super) struct UnsyncedItems(Vec<(UnsyncedItem, u64)>);
 
-impl Facts {
+impl UnsyncedItems {
     /// The unsynced items of `disk`. The content of a file that can only have a `tmp-` name is left out: it is never read after a
     /// crash.
     pub(super) fn of(disk: &Disk) -> Self {
-        let mut facts = Vec::new();
+        let mut items = Vec::new();
         for (path, name) in &disk.names {
             if !name.dirty.is_empty() {
-                facts.push((Fact::Name(path.clone()), 1 + name.dirty.len() as u64));
+                items.push((UnsyncedItem::DirEntry(path.clone()), 1 + name.dirty.len() as u64));
             }
         }
-        for id in readable_later(disk) {
+        for id in inodes_reachable_after_cut(disk) {
             let Some(inode) = disk.inodes.get(&id) else { continue };
             if inode.dirty_length {
-                facts.push((Fact::Length(id), 2));
+                items.push((UnsyncedItem::Length(id), 2));
             }
             let sectors = inode.dirty.iter();
-            facts.extend(
-                sectors.map(|(sector, versions)| (Fact::Sector(id, *sector), 1 + versions.len() as u64)),
-            );
+            items
+                .extend(sectors.map(|(sector, versions)| {
+                    (UnsyncedItem::Sector(id, *sector), 1 + versions.len() as u64)
+                }));
         }
-        Self(facts)
+        Self(items)
     }
 
     /// How many outcomes there are; saturates.
@@ -58,7 +59,7 @@ impl Facts {
         self.0.iter().fold(1, |product, (_, choices)| product.saturating_mul(*choices))
     }
 
-    /// Outcome `number` of [`Facts::outcomes`]: 0 loses everything, the last keeps everything.
+    /// Outcome `number` of [`UnsyncedItems::outcomes`]: 0 loses everything, the last keeps everything.
     pub(super) fn outcome(&self, disk: &Disk, mut number: u64) -> Disk {
         self.decide(disk, |choices| {
             let choice = number % choices;
@@ -89,38 +90,38 @@ impl Facts {
     /// `choose` gets the number of choices and gives one, and how many bytes of a sector got through.
     fn decide(&self, disk: &Disk, mut choose: impl FnMut(u64) -> (u64, usize)) -> Disk {
         let mut after = disk.clone();
-        for (fact, choices) in &self.0 {
+        for (item, choices) in &self.0 {
             let (choice, bytes) = choose(*choices);
             let Some(kept) = choice.checked_sub(1).map(|kept| kept as usize) else { continue };
-            match fact {
-                Fact::Name(path) => {
+            match item {
+                UnsyncedItem::DirEntry(path) => {
                     if let Some(name) = after.names.get_mut(path) {
                         name.durable = name.dirty.get(kept).copied().unwrap_or(name.durable);
                     }
                 }
-                Fact::Length(id) => {
+                UnsyncedItem::Length(id) => {
                     if let Some(inode) = after.inodes.get_mut(id) {
-                        inode.settle_length();
+                        inode.persist_length();
                     }
                 }
-                Fact::Sector(id, sector) => {
+                UnsyncedItem::Sector(id, sector) => {
                     let Some(inode) = after.inodes.get_mut(id) else { continue };
                     let Some(new) = inode.dirty.get(sector).and_then(|versions| versions.get(kept)) else {
                         continue;
                     };
                     let mut written = inode.durable.sector(*sector);
                     written[..bytes].copy_from_slice(&new[..bytes]);
-                    inode.settle(*sector, &written);
+                    inode.persist_sector(*sector, &written);
                 }
             }
         }
-        after.forget_cache();
+        after.drop_cache();
         after
     }
 }
 
 /// Inodes that a name other than `tmp-…` may lead to after a cut.
-fn readable_later(disk: &Disk) -> BTreeSet<InodeId> {
+fn inodes_reachable_after_cut(disk: &Disk) -> BTreeSet<InodeId> {
     let temporary = |path: &PathBuf| {
         path.file_name().and_then(|name| name.to_str()).is_some_and(|name| name.starts_with("tmp-"))
     };

@@ -10,7 +10,7 @@ use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use super::image::Image;
+use super::image::FileImage;
 use super::random::Random;
 
 /// Bytes that a disk writes whole or not at all.
@@ -25,9 +25,9 @@ pub(super) type Sector = [u8; SECTOR];
 #[derive(Clone, Debug, Default)]
 pub(super) struct Inode {
     /// What readers see.
-    pub(super) cached: Image,
+    pub(super) cached: FileImage,
     /// What survives a power cut if nothing else does.
-    pub(super) durable: Image,
+    pub(super) durable: FileImage,
     /// Written and not synced: every version since then, oldest first, never empty.
     pub(super) dirty: BTreeMap<u64, Vec<Sector>>,
     /// The length in the cache is not on the disk yet.
@@ -42,7 +42,7 @@ pub(super) struct Inode {
 
 /// A directory entry: the inode it refers to, in the cache and on the disk.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Name {
+pub(super) struct DirEntry {
     pub(super) current: Option<InodeId>,
     pub(super) durable: Option<InodeId>,
     /// Not synced: every change since then, oldest first.
@@ -53,22 +53,22 @@ pub(super) struct Name {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) inodes: BTreeMap<InodeId, Inode>,
-    pub(super) names: BTreeMap<PathBuf, Name>,
+    pub(super) names: BTreeMap<PathBuf, DirEntry>,
     pub(super) directories: BTreeSet<PathBuf>,
     next_inode: InodeId,
 }
 
 impl Inode {
     /// A file that is on the disk already.
-    pub(super) fn settled(bytes: Vec<u8>) -> Self {
-        let bytes = Image::from(bytes);
+    pub(super) fn durable_with(bytes: Vec<u8>) -> Self {
+        let bytes = FileImage::from(bytes);
         Self { cached: bytes.clone(), durable: bytes, ..Self::default() }
     }
 
     /// Replaces the content, on the disk and in the cache. Bad sectors stay bad, and open files stay open.
     pub(super) fn replace(&mut self, bytes: Vec<u8>) {
         let (unreadable, open) = (std::mem::take(&mut self.unreadable), self.open.clone());
-        *self = Self { unreadable, open, ..Self::settled(bytes) };
+        *self = Self { unreadable, open, ..Self::durable_with(bytes) };
     }
 
     pub(super) fn write(&mut self, bytes: &[u8], offset: usize) {
@@ -88,10 +88,13 @@ impl Inode {
                 self.lost.remove(&sector);
             }
         }
-        self.take_lost_along(first / PAGE_SECTORS * PAGE_SECTORS, (last / PAGE_SECTORS + 1) * PAGE_SECTORS);
+        self.rewrite_lost_in_page(
+            first / PAGE_SECTORS * PAGE_SECTORS,
+            (last / PAGE_SECTORS + 1) * PAGE_SECTORS,
+        );
     }
 
-    fn take_lost_along(&mut self, from: u64, to: u64) {
+    fn rewrite_lost_in_page(&mut self, from: u64, to: u64) {
         let again: Vec<u64> = self.lost.range(from..to).copied().collect();
         for sector in again {
             self.lost.remove(&sector);
@@ -102,7 +105,7 @@ impl Inode {
     /// Everything dirty reaches the disk. What is lost stays lost: the cache thinks it clean.
     pub(super) fn sync(&mut self) {
         if std::mem::take(&mut self.dirty_length) {
-            self.settle_length();
+            self.persist_length();
         }
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             self.durable.put_sector(sector, &self.cached.sector(sector));
@@ -112,7 +115,7 @@ impl Inode {
     /// A sync that fails and marks everything clean. Each sector reaches the disk or not as `reaches` says.
     pub(super) fn sync_dropping(&mut self, mut reaches: impl FnMut() -> bool) {
         if std::mem::take(&mut self.dirty_length) && reaches() {
-            self.settle_length();
+            self.persist_length();
         }
         for sector in std::mem::take(&mut self.dirty).into_keys() {
             if reaches() {
@@ -129,13 +132,13 @@ impl Inode {
         let before: Vec<Sector> = dropped.iter().map(|sector| self.durable.sector(*sector)).collect();
         self.sync();
         for (sector, bytes) in dropped.into_iter().zip(before) {
-            self.place(sector, &bytes);
+            self.write_behind_cache(sector, &bytes);
         }
     }
 
     /// Puts `bytes` at `sector` on the disk only, bypassing the cache.
-    fn place(&mut self, sector: u64, bytes: &Sector) {
-        self.settle(sector, bytes);
+    fn write_behind_cache(&mut self, sector: u64, bytes: &Sector) {
+        self.persist_sector(sector, bytes);
         if !self.dirty.contains_key(&sector) {
             self.lost.insert(sector);
         }
@@ -149,7 +152,7 @@ impl Inode {
             return false;
         }
         bytes[byte % SECTOR] ^= 1 << (bit % 8);
-        self.place(sector, &bytes);
+        self.write_behind_cache(sector, &bytes);
         true
     }
 
@@ -168,7 +171,7 @@ impl Inode {
             seen.extend_from_slice(&self.cached.sector(sector));
             held.extend_from_slice(&self.durable.sector(sector));
         }
-        seen[differing(&seen, &held)].to_vec()
+        seen[differing_range(&seen, &held)].to_vec()
     }
 
     /// Whether the cache may show anything that the disk does not hold.
@@ -176,16 +179,16 @@ impl Inode {
         !self.dirty.is_empty() || !self.lost.is_empty()
     }
 
-    pub(super) fn settle_length(&mut self) {
+    pub(super) fn persist_length(&mut self) {
         self.durable.grow(self.cached.len());
     }
 
-    pub(super) fn settle(&mut self, sector: u64, bytes: &Sector) {
+    pub(super) fn persist_sector(&mut self, sector: u64, bytes: &Sector) {
         self.durable.put_sector(sector, bytes);
     }
 
     /// Drops the cache: only the durable content remains.
-    pub(super) fn forget_cache(&mut self) {
+    pub(super) fn drop_cache(&mut self) {
         self.cached = self.durable.clone();
         self.dirty.clear();
         self.dirty_length = false;
@@ -199,7 +202,7 @@ impl Inode {
     }
 }
 
-impl Name {
+impl DirEntry {
     fn set(&mut self, to: Option<InodeId>) {
         self.current = to;
         self.dirty.push(to);
@@ -230,9 +233,9 @@ impl Disk {
     /// Puts a file there as if it had always been there.
     pub(super) fn put(&mut self, path: &Path, bytes: Vec<u8>) {
         self.next_inode += 1;
-        self.inodes.insert(self.next_inode, Inode::settled(bytes));
+        self.inodes.insert(self.next_inode, Inode::durable_with(bytes));
         let inode = Some(self.next_inode);
-        self.names.insert(path.to_path_buf(), Name { current: inode, durable: inode, dirty: Vec::new() });
+        self.names.insert(path.to_path_buf(), DirEntry { current: inode, durable: inode, dirty: Vec::new() });
     }
 
     pub(super) fn find(&self, path: &Path) -> Option<InodeId> {
@@ -264,13 +267,13 @@ impl Disk {
     }
 
     pub(super) fn sync_directory(&mut self, directory: &Path) {
-        self.names_in(directory).for_each(Name::sync);
+        self.names_in(directory).for_each(DirEntry::sync);
         self.drop_dead_names();
         self.drop_dead_files();
     }
 
     /// A sync with one misdirected write: one sector lands at another offset or in another file.
-    pub(super) fn sync_straying(&mut self, id: InodeId, random: &mut Random) {
+    pub(super) fn sync_misdirected(&mut self, id: InodeId, random: &mut Random) {
         let whole: Vec<InodeId> = self.inodes.keys().copied().collect();
         let target = if random.one_in(2) { id } else { pick(&whole, random).unwrap_or(id) };
         let Some(inode) = self.inodes.get_mut(&id) else { return };
@@ -278,12 +281,12 @@ impl Disk {
         let Some(stray) = pick(&dirty, random) else { return inode.sync() };
         let (before, bytes) = (inode.durable.sector(stray), inode.cached.sector(stray));
         inode.sync();
-        inode.place(stray, &before);
+        inode.write_behind_cache(stray, &before);
         if let Some(other) = self.inodes.get_mut(&target) {
             let sectors = (other.durable.len() / SECTOR) as u64;
             let there = random.below(sectors.max(1));
             if sectors > 0 && (target, there) != (id, stray) {
-                other.place(there, &bytes);
+                other.write_behind_cache(there, &bytes);
             }
         }
     }
@@ -297,7 +300,7 @@ impl Disk {
         }
     }
 
-    fn names_in<'a>(&'a mut self, directory: &'a Path) -> impl Iterator<Item = &'a mut Name> {
+    fn names_in<'a>(&'a mut self, directory: &'a Path) -> impl Iterator<Item = &'a mut DirEntry> {
         let inside = move |(path, name)| (Path::parent(path) == Some(directory)).then_some(name);
         self.names.iter_mut().map(|(path, name)| (path.as_path(), name)).filter_map(inside)
     }
@@ -347,7 +350,7 @@ impl Disk {
     }
 
     /// Simulates a reboot: only the durable state remains.
-    pub(super) fn forget_cache(&mut self) {
+    pub(super) fn drop_cache(&mut self) {
         for name in self.names.values_mut() {
             name.current = name.durable;
             name.dirty.clear();
@@ -355,7 +358,7 @@ impl Disk {
         self.names.retain(|_, name| name.current.is_some());
         let linked: BTreeSet<InodeId> = self.names.values().filter_map(|name| name.current).collect();
         self.inodes.retain(|inode, _| linked.contains(inode));
-        self.inodes.values_mut().for_each(Inode::forget_cache);
+        self.inodes.values_mut().for_each(Inode::drop_cache);
     }
 
     /// Evicts each file's clean pages with probability 1/2.
@@ -366,7 +369,7 @@ impl Disk {
 
 /// The range from the first to the last byte in which two runs of sectors differ. The simulator calls this after every sync, so
 /// equal bytes are skipped a block at a time.
-fn differing(one: &[u8], other: &[u8]) -> Range<usize> {
+fn differing_range(one: &[u8], other: &[u8]) -> Range<usize> {
     const BLOCK: usize = 32;
     let blocks = || one.as_chunks::<BLOCK>().0.iter().zip(other.as_chunks::<BLOCK>().0);
     let (Some(first), Some(last)) = (blocks().position(|(a, b)| a != b), blocks().rposition(|(a, b)| a != b))

@@ -95,9 +95,9 @@ pub struct Fault {
 
 /// The scheduled faults, counted down as calls come in.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Plan(Vec<Fault>);
+pub(super) struct FaultPlan(Vec<Fault>);
 
-impl Plan {
+impl FaultPlan {
     pub(super) fn add(&mut self, fault: Fault) {
         self.0.push(fault);
     }
@@ -111,8 +111,8 @@ impl Plan {
     }
 
     /// Counts one call, and returns the fault to inject into it, if any.
-    pub(super) fn strike(&mut self, op: Op) -> Option<Effect> {
-        let mut struck = None;
+    pub(super) fn next_effect(&mut self, op: Op) -> Option<Effect> {
+        let mut injected = None;
         self.0.retain_mut(|fault| {
             if fault.on.is_some_and(|on| on != op) {
                 return true;
@@ -121,9 +121,9 @@ impl Plan {
                 fault.after = left;
                 return true;
             }
-            struck = Some(fault.effect);
+            injected = Some(fault.effect);
             fault.lasting
         });
-        struck
+        injected
     }
 }

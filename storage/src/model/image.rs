@@ -8,7 +8,7 @@ const PAGE: usize = 4_096;
 
 /// Bytes of the last page beyond `length` are 0.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Image {
+pub(super) struct FileImage {
     pages: Vec<Arc<Page>>,
     length: usize,
 }
@@ -20,7 +20,7 @@ struct Page {
     hash: OnceLock<blake3::Hash>,
 }
 
-impl Image {
+impl FileImage {
     pub(super) fn len(&self) -> usize {
         self.length
     }
@@ -101,7 +101,7 @@ impl Image {
     }
 }
 
-impl From<Vec<u8>> for Image {
+impl From<Vec<u8>> for FileImage {
     fn from(bytes: Vec<u8>) -> Self {
         let mut image = Self::default();
         image.grow(bytes.len());

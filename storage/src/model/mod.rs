@@ -3,7 +3,7 @@
 //!
 //! A [`ModelFs`] is a handle; clones share the disk. Crashes do not modify it: [`ModelFs::kill`], [`ModelFs::cut`] and
 //! [`ModelFs::cuts`] return new disks in the post-crash state, with all locks free, no faults scheduled and the call count at 0.
-//! So one run can be crashed at each of its calls: see [`ModelFs::keep_photos`].
+//! So one run can be crashed at each of its calls: see [`ModelFs::record_states`].
 //!
 //! Assumptions: a 512-byte sector is written atomically (unless tearing is requested) and does not affect its neighbours; a
 //! completed sync is durable. Names, lengths and sectors survive or are lost independently of each other.
@@ -23,15 +23,15 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 pub use crash::Cut;
-use crash::Facts;
+use crash::UnsyncedItems;
 pub use disk::SECTOR;
 use disk::{Disk, Inode, InodeId};
-use fault::Plan;
+use fault::FaultPlan;
 pub use fault::{Effect, Fault, Op};
 pub use random::Random;
 
 /// Limit on the recorded faulted calls, since a lasting fault fires indefinitely.
-const STRUCK_MAX: usize = 64;
+const INJECTED_MAX: usize = 64;
 
 /// A handle on a model disk.
 #[derive(Clone, Debug)]
@@ -82,18 +82,18 @@ pub struct Step {
 #[derive(Debug)]
 struct State {
     disk: Disk,
-    plan: Plan,
+    plan: FaultPlan,
     random: Random,
     quota: Option<u64>,
-    /// A write hit the quota since the last `take_met_quota`.
-    met_quota: bool,
+    /// A write hit the quota since the last `take_quota_hit`.
+    quota_hit: bool,
     locked: BTreeSet<PathBuf>,
     calls: u64,
     counts: BTreeMap<Op, u64>,
     temps: u64,
-    struck: Vec<(Op, Effect)>,
+    injected: Vec<(Op, Effect)>,
     trace: Option<Vec<Step>>,
-    photos: Option<Vec<(u64, Disk)>>,
+    states: Option<Vec<(u64, Disk)>>,
     hook: Option<Hook>,
 }
 
@@ -115,17 +115,17 @@ impl ModelFs {
     fn with(disk: Disk, random: Random, quota: Option<u64>) -> Self {
         let state = State {
             disk,
-            plan: Plan::default(),
+            plan: FaultPlan::default(),
             random,
             quota,
-            met_quota: false,
+            quota_hit: false,
             locked: BTreeSet::new(),
             calls: 0,
             counts: BTreeMap::new(),
             temps: 0,
-            struck: Vec::new(),
+            injected: Vec::new(),
             trace: None,
-            photos: None,
+            states: None,
             hook: None,
         };
         Self { state: Arc::new(Mutex::new(state)) }
@@ -161,23 +161,23 @@ impl ModelFs {
 
     /// The power is cut.
     pub fn cut(&self, cut: Cut) -> Self {
-        self.fork(|disk, _| Facts::of(disk).cut(disk, cut))
+        self.fork(|disk, _| UnsyncedItems::of(disk).cut(disk, cut))
     }
 
     /// The outcomes of a power cut: all of them if there are at most `bound`. Otherwise `bound` outcomes: lose everything, keep
     /// everything, and a sample chosen by `seed`.
     pub fn cuts(&self, bound: u64, seed: u64) -> impl Iterator<Item = Self> + use<> {
         let disk = self.state().disk.clone();
-        let facts = Facts::of(&disk);
-        let outcomes = facts.outcomes();
+        let items = UnsyncedItems::of(&disk);
+        let outcomes = items.outcomes();
         let mut random = Random::new(seed);
         let this = self.clone();
         (0..outcomes.min(bound)).map(move |number| {
             let after = match number {
-                number if outcomes <= bound => facts.outcome(&disk, number),
-                0 => facts.cut(&disk, Cut::LoseAll),
-                1 => facts.cut(&disk, Cut::KeepAll),
-                _ => facts.cut(&disk, Cut::Some(random.next_u64())),
+                number if outcomes <= bound => items.outcome(&disk, number),
+                0 => items.cut(&disk, Cut::LoseAll),
+                1 => items.cut(&disk, Cut::KeepAll),
+                _ => items.cut(&disk, Cut::Some(random.next_u64())),
             };
             this.fork(|_, _| after)
         })
@@ -185,23 +185,23 @@ impl ModelFs {
 
     /// How many outcomes a power cut may have now; saturates.
     pub fn outcomes(&self) -> u64 {
-        Facts::of(&self.state().disk).outcomes()
+        UnsyncedItems::of(&self.state().disk).outcomes()
     }
 
     /// From now on, records a copy of the disk (a "photo") after each call that changes it.
-    pub fn keep_photos(&self) {
+    pub fn record_states(&self) {
         let mut state = self.state();
-        state.photos = Some(vec![(state.calls, state.disk.clone())]);
+        state.states = Some(vec![(state.calls, state.disk.clone())]);
     }
 
     /// Stops recording and returns the copies, oldest first, each with the number of calls made by then. The first copy is the
-    /// disk at [`ModelFs::keep_photos`].
-    pub fn take_photos(&self) -> Vec<(u64, Self)> {
+    /// disk at [`ModelFs::record_states`].
+    pub fn take_recorded_states(&self) -> Vec<(u64, Self)> {
         let mut state = self.state();
         let quota = state.quota;
-        let photos = state.photos.take().unwrap_or_default();
+        let states = state.states.take().unwrap_or_default();
         let random = &mut state.random;
-        photos
+        states
             .into_iter()
             .map(|(call, disk)| (call, Self::with(disk, Random::new(random.next_u64()), quota)))
             .collect()
@@ -238,8 +238,8 @@ impl ModelFs {
     }
 
     /// The calls that were faulted since this was last called; only the first 64.
-    pub fn take_struck(&self) -> Vec<(Op, Effect)> {
-        std::mem::take(&mut self.state().struck)
+    pub fn take_injected_faults(&self) -> Vec<(Op, Effect)> {
+        std::mem::take(&mut self.state().injected)
     }
 
     /// Limits the total size of all files; `None` for no limit.
@@ -248,12 +248,12 @@ impl ModelFs {
     }
 
     /// Whether a write hit the quota since this was last called.
-    pub fn take_met_quota(&self) -> bool {
-        std::mem::take(&mut self.state().met_quota)
+    pub fn take_quota_hit(&self) -> bool {
+        std::mem::take(&mut self.state().quota_hit)
     }
 
     /// Whether no fault is scheduled and no quota is set.
-    pub fn is_well(&self) -> bool {
+    pub fn is_fault_free(&self) -> bool {
         let state = self.state();
         state.plan.is_empty() && state.quota.is_none()
     }
@@ -375,18 +375,18 @@ impl ModelFs {
         let mut state = self.state();
         state.calls += 1;
         *state.counts.entry(op).or_default() += 1;
-        let effect = state.plan.strike(op);
-        if state.struck.len() < STRUCK_MAX {
-            state.struck.extend(effect.map(|effect| (op, effect)));
+        let effect = state.plan.next_effect(op);
+        if state.injected.len() < INJECTED_MAX {
+            state.injected.extend(effect.map(|effect| (op, effect)));
         }
         let number = state.calls;
         if let Some(trace) = &mut state.trace {
             trace.push(Step { number, op, path: path.to_path_buf(), range, effect });
         }
         let result = act(&mut state, effect);
-        let State { disk, photos, .. } = &mut *state;
-        if let Some(photos) = photos.as_mut().filter(|_| op.changes()) {
-            photos.push((number, disk.clone()));
+        let State { disk, states, .. } = &mut *state;
+        if let Some(states) = states.as_mut().filter(|_| op.changes()) {
+            states.push((number, disk.clone()));
         }
         if let Some(mut hook) = state.hook.take() {
             drop(state);
@@ -423,7 +423,7 @@ impl State {
     ) -> io::Result<usize> {
         let part = |length: usize, random: &mut Random| random.below(length as u64) as usize;
         let room = self.room(inode, offset).min(bytes.len() as u64) as usize;
-        self.met_quota |= room < bytes.len();
+        self.quota_hit |= room < bytes.len();
         let (length, error) = match effect {
             Some(effect @ (Effect::Eio | Effect::Enospc)) => {
                 (part(bytes.len(), &mut self.random), Some(effect.error()))

@@ -273,12 +273,12 @@ fn a_killed_process_leaves_its_temporary_files() {
 #[test]
 fn photos_show_the_disk_behind_each_change() {
     let fs = disk(SECTOR);
-    fs.keep_photos();
+    fs.record_states();
     write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
-    let photos = fs.take_photos();
-    let seen: Vec<_> = photos.iter().map(|(call, photo)| (*call, photo.outcomes())).collect();
+    let states = fs.take_recorded_states();
+    let seen: Vec<_> = states.iter().map(|(call, photo)| (*call, photo.outcomes())).collect();
     assert_eq!(seen, [(0, 1), (2, 2), (3, 1)]);
-    assert_eq!(first_bytes(&photos[0].1), [1]);
+    assert_eq!(first_bytes(&states[0].1), [1]);
 }
 
 #[test]
@@ -321,7 +321,7 @@ fn a_lying_sync_loses_sectors_that_nobody_misses_before_the_cache_is_gone() {
         let fs = disk(8 * SECTOR);
         fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncLied(seed), lasting: false });
         write(&fs, &[2; 8 * SECTOR], 0).sync_data().unwrap();
-        assert_eq!(fs.take_struck(), [(Op::SyncData, Effect::SyncLied(seed))]);
+        assert_eq!(fs.take_injected_faults(), [(Op::SyncData, Effect::SyncLied(seed))]);
         assert_eq!(first_bytes(&fs.kill()), [2; 8], "the cache has them");
         first_bytes(&fs.cut(Cut::LoseAll))
     };

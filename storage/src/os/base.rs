@@ -19,12 +19,12 @@ use crate::temp_names;
 
 /// Where relative paths start: in an open directory, or in the current one.
 #[derive(Clone, Debug)]
-pub(super) struct Base(Option<Arc<OwnedFd>>);
+pub(super) struct BaseDir(Option<Arc<OwnedFd>>);
 
 /// The name of a temporary file, which is unlinked when this is dropped.
 #[derive(Debug)]
 pub(super) struct TempName {
-    base: Base,
+    base: BaseDir,
     path: PathBuf,
     is_renamed: bool,
 }
@@ -37,13 +37,13 @@ impl Drop for TempName {
     }
 }
 
-impl From<fs::File> for Base {
+impl From<fs::File> for BaseDir {
     fn from(dir: fs::File) -> Self {
         Self(Some(Arc::new(dir.into())))
     }
 }
 
-impl Base {
+impl BaseDir {
     pub(super) const CURRENT: Self = Self(None);
 
     pub(super) fn of(dir: &Path) -> io::Result<Self> {
@@ -95,7 +95,7 @@ impl Base {
         };
         match sync::all(&parent) {
             // Nor was a read-only one.
-            Err(error) if sync::is_needless(&parent, &error) => Ok(()),
+            Err(error) if sync::is_sync_needless(&parent, &error) => Ok(()),
             synced => synced,
         }
     }
@@ -170,11 +170,11 @@ impl Base {
 
     /// Needs no free descriptor. An open directory answers for all that is below it.
     pub(super) fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        let told = self.0.as_ref().map_or_else(|| statvfs(dir), fstatvfs)?;
+        let reported = self.0.as_ref().map_or_else(|| statvfs(dir), fstatvfs)?;
         // ramfs, and tmpfs without a limit, report no blocks at all: a write will find out.
-        match told.f_blocks {
+        match reported.f_blocks {
             0 => Ok(u64::MAX),
-            _ => Ok(told.f_bavail.saturating_mul(told.f_frsize)),
+            _ => Ok(reported.f_bavail.saturating_mul(reported.f_frsize)),
         }
     }
 }

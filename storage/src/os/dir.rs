@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::base::Base;
+use super::base::BaseDir;
 use super::holders::Stays;
-use super::lock::{self, Request};
-use super::overlay::{Overlay, Shadow};
+use super::lock::{self, LockRequest};
+use super::overlay::{Overlay, ShadowFile};
 use super::{OsFile, OsFs, OsLock, OsTemp, mounts};
 use crate::fs::{Claim, File, Fs, LockError, Mapped};
 use crate::kind::Kind;
@@ -20,7 +20,7 @@ use crate::kind::Kind;
 #[derive(Clone)]
 pub struct OsDir {
     path: Arc<Path>,
-    opened: Arc<OnceLock<Base>>,
+    opened: Arc<OnceLock<BaseDir>>,
     lock_timeout: Option<Duration>,
     /// Only for a read-only directory.
     overlay: Option<Arc<Overlay>>,
@@ -28,8 +28,8 @@ pub struct OsDir {
 }
 
 /// Where a path leads.
-struct Place<'a> {
-    base: &'a Base,
+struct ResolvedPath<'a> {
+    base: &'a BaseDir,
     path: &'a Path,
     overlay: Option<&'a Overlay>,
 }
@@ -60,27 +60,27 @@ impl OsDir {
         *self.stays.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::new(stays));
     }
 
-    fn base(&self) -> io::Result<&Base> {
+    fn base(&self) -> io::Result<&BaseDir> {
         match self.opened.get() {
             Some(base) => Ok(base),
-            None => Base::of(&self.path).map(|base| self.opened.get_or_init(|| base)),
+            None => BaseDir::of(&self.path).map(|base| self.opened.get_or_init(|| base)),
         }
     }
 
-    fn place<'a>(&'a self, path: &'a Path) -> io::Result<Place<'a>> {
+    fn resolve<'a>(&'a self, path: &'a Path) -> io::Result<ResolvedPath<'a>> {
         let Ok(below) = path.strip_prefix(&self.path) else {
-            return Ok(Place { base: &Base::CURRENT, path, overlay: None });
+            return Ok(ResolvedPath { base: &BaseDir::CURRENT, path, overlay: None });
         };
         let path = if below.as_os_str().is_empty() { Path::new(".") } else { below };
-        Ok(Place { base: self.base()?, path, overlay: self.overlay.as_deref() })
+        Ok(ResolvedPath { base: self.base()?, path, overlay: self.overlay.as_deref() })
     }
 
     /// Creates the held directory, and makes its name durable.
     fn create(&self) -> io::Result<()> {
         match (self.opened.get(), &self.overlay) {
             (_, Some(_)) => {}
-            (None, None) => Base::CURRENT.create_dir_all(&self.path)?,
-            (Some(_), None) => match Base::CURRENT.sync_parent(&self.path) {
+            (None, None) => BaseDir::CURRENT.create_dir_all(&self.path)?,
+            (Some(_), None) => match BaseDir::CURRENT.sync_parent(&self.path) {
                 // Whoever has moved it answers for its name.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 synced => synced?,
@@ -105,59 +105,61 @@ impl Fs for OsDir {
         if *dir == *self.path {
             return self.create();
         }
-        let Place { base, path, overlay } = self.place(dir)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         overlay.map_or_else(|| base.create_dir_all(path), |_| Err(io::ErrorKind::ReadOnlyFilesystem.into()))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let Place { base, path, overlay } = self.place(dir)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         overlay.map_or_else(|| base.list(path), |overlay| overlay.list(base, path))
     }
 
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        let Place { base, path, overlay } = self.place(path)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(path)?;
         Ok(DirFile(match overlay {
-            Some(overlay) => Kept::InMemory(overlay.open(base, path, writable)?),
-            None => Kept::OnDisk(base.open(path, writable)?),
+            Some(overlay) => FileStorage::InMemory(overlay.open(base, path, writable)?),
+            None => FileStorage::OnDisk(base.open(path, writable)?),
         }))
     }
 
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
-        let Place { base, path, overlay } = self.place(dir)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         Ok(DirFile(match overlay {
-            Some(_) => Kept::InMemory(Shadow::default()),
-            None => Kept::OnDisk(base.temp(path)?),
+            Some(_) => FileStorage::InMemory(ShadowFile::default()),
+            None => FileStorage::OnDisk(base.temp(path)?),
         }))
     }
 
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
-        let Place { base, path, overlay } = self.place(to)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(to)?;
         Ok(DirFile(match (temp.0, overlay) {
-            (Kept::OnDisk(temp), None) => Kept::OnDisk(base.persist(temp, path)?),
-            (Kept::InMemory(temp), Some(overlay)) => {
+            (FileStorage::OnDisk(temp), None) => FileStorage::OnDisk(base.persist(temp, path)?),
+            (FileStorage::InMemory(temp), Some(overlay)) => {
                 overlay.persist(&temp, path);
-                Kept::InMemory(temp)
+                FileStorage::InMemory(temp)
             }
-            (Kept::OnDisk(_), Some(_)) | (Kept::InMemory(_), None) => {
+            (FileStorage::OnDisk(_), Some(_)) | (FileStorage::InMemory(_), None) => {
                 return Err(io::ErrorKind::CrossesDevices.into());
             }
         }))
     }
 
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
-        match self.place(path)? {
-            Place { base, path, overlay: None } => Ok(DirFile(Kept::OnDisk(base.retire(path)?))),
-            Place { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
+        match self.resolve(path)? {
+            ResolvedPath { base, path, overlay: None } => {
+                Ok(DirFile(FileStorage::OnDisk(base.retire(path)?)))
+            }
+            ResolvedPath { overlay: Some(_), .. } => Err(io::ErrorKind::Unsupported.into()),
         }
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        let Place { base, path, overlay } = self.place(path)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(path)?;
         overlay.map_or_else(|| base.remove(path), |overlay| overlay.remove(base, path))
     }
 
     fn link(&self, from: &Path, to: &Path) -> io::Result<()> {
-        let (from, to) = (self.place(from)?, self.place(to)?);
+        let (from, to) = (self.resolve(from)?, self.resolve(to)?);
         match from.overlay.or(to.overlay) {
             Some(_) => Err(io::ErrorKind::ReadOnlyFilesystem.into()),
             None => from.base.link(from.path, to.base, to.path),
@@ -165,12 +167,12 @@ impl Fs for OsDir {
     }
 
     fn remove_dir(&self, dir: &Path) -> io::Result<()> {
-        let Place { base, path, overlay } = self.place(dir)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         overlay.map_or_else(|| base.remove_dir(path), |_| Ok(()))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        let Place { base, path, overlay } = self.place(dir)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         overlay.map_or_else(|| base.sync_dir(path), |_| Ok(()))
     }
 
@@ -182,8 +184,8 @@ impl Fs for OsDir {
     }
 
     fn claim(&self, dir: &Path, claim: Claim) -> Result<OsLock, LockError> {
-        let Place { base, path, overlay } = self.place(dir).map_err(LockError::Io)?;
-        let (mut request, stays) = (Request::new(claim, self.lock_timeout), self.stays.clone());
+        let ResolvedPath { base, path, overlay } = self.resolve(dir).map_err(LockError::Io)?;
+        let (mut request, stays) = (LockRequest::new(claim, self.lock_timeout), self.stays.clone());
         let current = move || stays.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if claim == Claim::Write && current().is_some() {
             request.stays = Some(Arc::new(move || current().is_some_and(|stays| stays())));
@@ -192,7 +194,8 @@ impl Fs for OsDir {
     }
 
     fn fleeting(&self, dir: &Path) -> Option<String> {
-        let Place { base, path, .. } = self.place(dir).ok().filter(|place| place.overlay.is_none())?;
+        let ResolvedPath { base, path, .. } =
+            self.resolve(dir).ok().filter(|resolved| resolved.overlay.is_none())?;
         mounts::fleeting(&base.open_dir(path).ok()?)
     }
 
@@ -201,7 +204,7 @@ impl Fs for OsDir {
     }
 
     fn available_space(&self, dir: &Path) -> io::Result<u64> {
-        let Place { base, path, overlay } = self.place(dir)?;
+        let ResolvedPath { base, path, overlay } = self.resolve(dir)?;
         overlay.map_or_else(|| base.available_space(path), |_| Ok(u64::MAX))
     }
 
@@ -212,19 +215,19 @@ impl Fs for OsDir {
 
 /// An open file of an [`OsDir`].
 #[derive(Debug)]
-pub struct DirFile<T>(Kept<T>);
+pub struct DirFile<T>(FileStorage<T>);
 
 #[derive(Debug)]
-enum Kept<T> {
+enum FileStorage<T> {
     OnDisk(T),
-    InMemory(Shadow),
+    InMemory(ShadowFile),
 }
 
 impl<T: File> DirFile<T> {
     fn file(&self) -> &dyn File {
         match &self.0 {
-            Kept::OnDisk(file) => file,
-            Kept::InMemory(file) => file,
+            FileStorage::OnDisk(file) => file,
+            FileStorage::InMemory(file) => file,
         }
     }
 }
@@ -256,8 +259,8 @@ impl<T: File> File for DirFile<T> {
 
     fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
         match self.0 {
-            Kept::OnDisk(file) => file.mapped(),
-            Kept::InMemory(file) => file.mapped(),
+            FileStorage::OnDisk(file) => file.mapped(),
+            FileStorage::InMemory(file) => file.mapped(),
         }
     }
 }

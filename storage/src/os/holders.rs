@@ -25,12 +25,12 @@ fn holders() -> MutexGuard<'static, Vec<Holder>> {
 
 /// An entry in the list, until this is dropped.
 #[derive(Debug)]
-pub(super) struct Listed {
+pub(super) struct HolderRegistration {
     number: u64,
     pid: u32,
 }
 
-impl Listed {
+impl HolderRegistration {
     pub(super) fn new(file: &Metadata, stays: Option<Stays>) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(0);
         let (number, pid) = (NEXT.fetch_add(1, Ordering::Relaxed), std::process::id());
@@ -39,7 +39,7 @@ impl Listed {
     }
 }
 
-impl Drop for Listed {
+impl Drop for HolderRegistration {
     fn drop(&mut self) {
         // In a forked child the list may be locked by a thread that does not exist there.
         if self.pid == std::process::id() {
@@ -50,21 +50,21 @@ impl Drop for Listed {
 
 /// How this process holds a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Here {
+pub(super) enum LocalHold {
     No,
     /// Every holder is stopping, or does not say.
     MayRelease,
     Stays,
 }
 
-pub(super) fn here(file: &Metadata) -> Here {
+pub(super) fn local_hold(file: &Metadata) -> LocalHold {
     let wanted = ((file.dev(), file.ino()), std::process::id());
     // Asked outside the list's mutex: an answer may drop a lock.
     let found: Vec<Option<Stays>> =
         holders().iter().filter(|it| (it.file, it.pid) == wanted).map(|it| it.stays.clone()).collect();
     match found.iter().flatten().any(|stays| stays()) {
-        true => Here::Stays,
-        false if found.is_empty() => Here::No,
-        false => Here::MayRelease,
+        true => LocalHold::Stays,
+        false if found.is_empty() => LocalHold::No,
+        false => LocalHold::MayRelease,
     }
 }

@@ -5,7 +5,7 @@ use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 
-use super::base::{Base, parent};
+use super::base::{BaseDir, parent};
 use super::{OsFile, OsTemp, anchored, owner};
 use crate::fs::LOCK;
 use crate::kind::Kind;
@@ -48,7 +48,7 @@ fn dangling_link(path: &Path) -> Option<Kind> {
 
 fn file(path: &Path) -> io::Result<Kind> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    Ok(match Kind::of_file(&Base::CURRENT.open(path, false)?)? {
+    Ok(match Kind::of_file(&BaseDir::CURRENT.open(path, false)?)? {
         Kind::Backup if snapshot::parse_file_name(name).is_some() && has_log(parent(path)) => Kind::Snapshot,
         kind @ (Kind::Backup | Kind::Table) => kind,
         _ if TableName::parse(name).is_some() && has_log(parent(path)) => Kind::Table,
@@ -99,13 +99,13 @@ fn names(dir: &Path) -> Vec<String> {
 pub fn open_stream(path: &Path) -> io::Result<fs::File> {
     match path == Path::new(STDIN) {
         true => Ok(io::stdin().as_fd().try_clone_to_owned()?.into()),
-        false => Ok(Base::CURRENT.open(path, false)?.0),
+        false => Ok(BaseDir::CURRENT.open(path, false)?.0),
     }
 }
 
 /// A new file in `dir` that has no name, so that not even a killed process leaves it behind.
 pub fn unnamed_file(dir: &Path) -> io::Result<OsFile> {
-    let OsTemp { file, name } = Base::CURRENT.temp(&anchored(dir))?;
+    let OsTemp { file, name } = BaseDir::CURRENT.temp(&anchored(dir))?;
     drop(name);
     Ok(file)
 }

@@ -13,8 +13,8 @@ use rustix::fs::{FlockOperation, Mode, OFlags, flock};
 use rustix::io::Errno;
 
 use super::OsFile;
-use super::base::{self, Base};
-use super::holders::{self, Here, Listed, Stays};
+use super::base::{self, BaseDir};
+use super::holders::{self, HolderRegistration, LocalHold, Stays};
 use crate::fs::{Claim, LOCK, LockError, write_all_at};
 use crate::lock_file::{self, Content};
 use crate::node_file;
@@ -25,20 +25,20 @@ const LOCK_TIMEOUT: Duration = if cfg!(test) { Duration::from_secs(2) } else { D
 /// How long a read-only command waits for the lock. It is short because the user can repeat the command.
 const INSPECT_TIMEOUT: Duration = Duration::from_millis(250);
 /// How long a holder in this process has to begin its stop, which another thread or task may just have been told to do.
-const STOP_BEGINS: Duration = Duration::from_millis(100);
-const POLL: Duration = Duration::from_millis(10);
+const STOP_GRACE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
 #[derive(Debug)]
 pub struct OsLock {
     /// Released before the directory, so that whoever gets that finds this one free.
-    _file: Option<Locked>,
-    _directory: Option<Locked>,
-    _listed: Listed,
+    _file: Option<LockedFile>,
+    _directory: Option<LockedFile>,
+    _listed: HolderRegistration,
 }
 
 #[derive(Debug)]
-struct Locked {
+struct LockedFile {
     file: fs::File,
     /// The process that took the lock.
     pid: u32,
@@ -46,7 +46,7 @@ struct Locked {
 
 /// A child process shares the open file from its fork until its exec or exit. So a close alone may not release the lock, and an
 /// unlock in the child would release the parent's.
-impl Drop for Locked {
+impl Drop for LockedFile {
     fn drop(&mut self) {
         if self.pid == std::process::id() {
             let _ends_with_the_close = flock(&self.file, FlockOperation::Unlock);
@@ -55,7 +55,7 @@ impl Drop for Locked {
 }
 
 /// How a lock is to be taken.
-pub(super) struct Request {
+pub(super) struct LockRequest {
     /// Whether `LOCK` is created and written.
     writes: bool,
     operation: FlockOperation,
@@ -65,7 +65,7 @@ pub(super) struct Request {
     pub(super) stays: Option<Stays>,
 }
 
-impl Request {
+impl LockRequest {
     /// `timeout` replaces the usual wait of a writer.
     pub(super) fn new(claim: Claim, timeout: Option<Duration>) -> Self {
         let (writes, timeout) = match claim {
@@ -84,15 +84,15 @@ impl Request {
 
 /// Locks the directory, then the `LOCK` file in it. The directory is `dir` below `base`, and `named` in messages.
 pub(super) fn directory(
-    base: &Base,
+    base: &BaseDir,
     named: &Path,
     dir: &Path,
-    request: Request,
+    request: LockRequest,
 ) -> Result<OsLock, LockError> {
     // Lock the directory before touching LOCK: a new LOCK file must not hide the current holder's process id.
     let directory = base.open_dir(dir).map_err(LockError::Io)?;
     let inode = directory.metadata().map_err(LockError::Io)?;
-    let wait = Wait { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
+    let wait = LockWait { base, named, lock_file: &dir.join(LOCK), inode: &inode, request: &request };
     let directory = match wait.lock(directory) {
         Err(LockError::Io(error)) => {
             tracing::warn!(dir = %named.display(), %error, "this file system does not lock directories: LOCK alone guards it");
@@ -101,18 +101,18 @@ pub(super) fn directory(
         locked => Some(locked?),
     };
     let opened = LockFile::open(base, wait.lock_file, request.writes).map_err(LockError::Io)?;
-    let file = opened.map(|opened| wait.lock_and_name(opened)).transpose()?;
-    Ok(OsLock { _file: file, _directory: directory, _listed: Listed::new(&inode, request.stays) })
+    let file = opened.map(|opened| wait.lock_and_write_pid(opened)).transpose()?;
+    Ok(OsLock { _file: file, _directory: directory, _listed: HolderRegistration::new(&inode, request.stays) })
 }
 
 /// Locks only a lock file.
 pub(super) fn file(path: &Path) -> Result<OsLock, LockError> {
-    let (base, request) = (&Base::CURRENT, &Request::new(Claim::Write, Some(INSPECT_TIMEOUT)));
+    let (base, request) = (&BaseDir::CURRENT, &LockRequest::new(Claim::Write, Some(INSPECT_TIMEOUT)));
     let opened = LockFile::open_or_create(base, path).map_err(LockError::Io)?;
     let inode = opened.file.metadata().map_err(LockError::Io)?;
-    let file = Wait { base, named: base::parent(path), lock_file: path, inode: &inode, request }
-        .lock_and_name(opened)?;
-    Ok(OsLock { _file: Some(file), _directory: None, _listed: Listed::new(&inode, None) })
+    let file = LockWait { base, named: base::parent(path), lock_file: path, inode: &inode, request }
+        .lock_and_write_pid(opened)?;
+    Ok(OsLock { _file: Some(file), _directory: None, _listed: HolderRegistration::new(&inode, None) })
 }
 
 struct LockFile {
@@ -123,18 +123,18 @@ struct LockFile {
 
 impl LockFile {
     /// `None` if a reader finds no file.
-    fn open(base: &Base, path: &Path, writes: bool) -> io::Result<Option<Self>> {
+    fn open(base: &BaseDir, path: &Path, writes: bool) -> io::Result<Option<Self>> {
         match if writes { Self::open_or_create(base, path) } else { Self::read_only(base, path) } {
             Err(error) if !writes && error.kind() == io::ErrorKind::NotFound => Ok(None),
             opened => opened.map(Some),
         }
     }
 
-    fn read_only(base: &Base, path: &Path) -> io::Result<Self> {
+    fn read_only(base: &BaseDir, path: &Path) -> io::Result<Self> {
         Ok(Self { file: base.open(path, false)?.0, takes_pid: false })
     }
 
-    fn open_or_create(base: &Base, path: &Path) -> io::Result<Self> {
+    fn open_or_create(base: &BaseDir, path: &Path) -> io::Result<Self> {
         let create = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         match base.open_with(path, create, Mode::from_raw_mode(0o666)) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
@@ -155,52 +155,53 @@ impl LockFile {
     }
 }
 
-struct Wait<'a> {
-    base: &'a Base,
+struct LockWait<'a> {
+    base: &'a BaseDir,
     named: &'a Path,
     lock_file: &'a Path,
     /// By which holders in this process are listed.
     inode: &'a fs::Metadata,
-    request: &'a Request,
+    request: &'a LockRequest,
 }
 
-impl Wait<'_> {
+impl LockWait<'_> {
     /// flock belongs to the open file, not to the process, so a second open in this process is refused like any other.
-    fn lock(&self, file: fs::File) -> Result<Locked, LockError> {
-        let Request { operation, began, timeout, .. } = *self.request;
-        let mut told = false;
+    fn lock(&self, file: fs::File) -> Result<LockedFile, LockError> {
+        let LockRequest { operation, began, timeout, .. } = *self.request;
+        let mut has_logged = false;
         while let Err(error) = flock(&file, operation) {
             if error != Errno::WOULDBLOCK && error != Errno::INTR {
                 return Err(LockError::Io(error.into()));
             }
-            let here = holders::here(self.inode);
-            let timeout = if here == Here::Stays { timeout.min(STOP_BEGINS) } else { timeout };
+            let hold = holders::local_hold(self.inode);
+            let timeout = if hold == LocalHold::Stays { timeout.min(STOP_GRACE) } else { timeout };
             let left = timeout.saturating_sub(began.elapsed());
             if left.is_zero() || self.request.stays.as_ref().is_some_and(|stays| !stays()) {
-                let pid = if here == Here::No { self.other_process(file) } else { Some(std::process::id()) };
+                let pid =
+                    if hold == LocalHold::No { self.other_process(file) } else { Some(std::process::id()) };
                 return Err(LockError::Held { pid });
             }
-            if here == Here::No && !std::mem::replace(&mut told, true) {
+            if hold == LocalHold::No && !std::mem::replace(&mut has_logged, true) {
                 let pid = holder(self.base, self.lock_file);
                 tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
             }
-            std::thread::sleep(POLL.min(left));
+            std::thread::sleep(POLL_INTERVAL.min(left));
         }
-        Ok(Locked { file, pid: std::process::id() })
+        Ok(LockedFile { file, pid: std::process::id() })
     }
 
     /// The id in the lock file, unless it would mislead: readers do not write theirs, and this process's own id stands for a
     /// process in another PID namespace.
     fn other_process(&self, file: fs::File) -> Option<u32> {
         if flock(&file, FlockOperation::NonBlockingLockShared).is_ok() {
-            drop(Locked { file, pid: std::process::id() });
+            drop(LockedFile { file, pid: std::process::id() });
             return None;
         }
         holder(self.base, self.lock_file).filter(|pid| *pid != std::process::id())
     }
 
     /// Also writes the process id, for information only: on a full disk the lock holds without it.
-    fn lock_and_name(&self, opened: LockFile) -> Result<Locked, LockError> {
+    fn lock_and_write_pid(&self, opened: LockFile) -> Result<LockedFile, LockError> {
         let locked = self.lock(opened.file)?;
         let name = |file| write_all_at(&OsFile(file), lock_file::encode(locked.pid).as_bytes(), 0);
         if opened.takes_pid
@@ -215,16 +216,16 @@ impl Wait<'_> {
 /// The process that last locked `dir` for writing, according to the lock file. It may have exited, or have another id in this PID
 /// namespace: use this only for diagnostics and tests.
 pub fn lock_holder(dir: &Path) -> Option<u32> {
-    holder(&Base::CURRENT, &dir.join(LOCK))
+    holder(&BaseDir::CURRENT, &dir.join(LOCK))
 }
 
 /// Whether a node of this process has `dir` open, and is not stopping.
 #[doc(hidden)]
 pub fn stays_open_here(dir: &Path) -> bool {
-    dir.metadata().is_ok_and(|inode| holders::here(&inode) == Here::Stays)
+    dir.metadata().is_ok_and(|inode| holders::local_hold(&inode) == LocalHold::Stays)
 }
 
-fn holder(base: &Base, path: &Path) -> Option<u32> {
+fn holder(base: &BaseDir, path: &Path) -> Option<u32> {
     match content(&base.open(path, false).ok()?.0) {
         Content::Padded(pid) | Content::Plain(pid) => Some(pid),
         Content::Blank | Content::Other => None,
@@ -243,7 +244,7 @@ mod tests {
     use crate::os::{OsDir, OsFs};
 
     fn at_once(dir: &Path) -> Result<OsLock, LockError> {
-        directory(&Base::CURRENT, dir, dir, Request::new(Claim::Write, Some(Duration::ZERO)))
+        directory(&BaseDir::CURRENT, dir, dir, LockRequest::new(Claim::Write, Some(Duration::ZERO)))
     }
 
     /// Older versions lock only the lock file, and still run during a rolling upgrade.
@@ -267,7 +268,7 @@ mod tests {
         assert!(matches!(at_once(temp.path()), Err(LockError::Held { .. })));
         std::thread::scope(|scope| {
             scope.spawn(move || {
-                std::thread::sleep(STOP_BEGINS + 10 * POLL);
+                std::thread::sleep(STOP_GRACE + 10 * POLL_INTERVAL);
                 drop(held);
             });
             OsDir::new(temp.path()).lock_timeout(Duration::MAX).claim(temp.path(), Claim::Write).unwrap();
@@ -285,9 +286,9 @@ mod tests {
     }
 
     /// What a fork gives the child: other descriptors of the same open files.
-    fn forked(lock: &OsLock) -> Vec<Locked> {
+    fn forked(lock: &OsLock) -> Vec<LockedFile> {
         let inherit =
-            |locked: &Locked| Locked { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };
+            |locked: &LockedFile| LockedFile { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };
         lock._file.iter().chain(&lock._directory).map(inherit).collect()
     }
 

@@ -24,7 +24,7 @@ const MAPPED_BYTES_MAX: u64 = 32 << 20;
 
 #[cfg(not(target_os = "linux"))]
 pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
-    Ok(Arc::new(Positioned::new(file)?))
+    Ok(Arc::new(PositionedReader::new(file)?))
 }
 
 /// Maps the whole of `file`. The result keeps the file readable, even after it is unlinked.
@@ -33,7 +33,7 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     // Under a limit on address space, a map would take what the quota has promised to keys.
     let is_limited = rustix::process::getrlimit(rustix::process::Resource::As).current.is_some();
     if is_limited || file.metadata()?.len() > MAPPED_BYTES_MAX {
-        return Ok(Arc::new(Positioned::new(file)?));
+        return Ok(Arc::new(PositionedReader::new(file)?));
     }
     // SAFETY: only sealed segments and published snapshots are mapped. The directory is locked, and no file in it is ever
     // truncated. A snapshot is never written again. A segment is written again only when it is recycled, which is done only by
@@ -42,19 +42,19 @@ pub(super) fn map(file: File) -> io::Result<Arc<dyn Mapped>> {
     match unsafe { Mmap::map(&file) } {
         // Populating an empty range probes for kernel support (Linux 5.14 and later).
         Ok(map) if map.advise_range(Advice::PopulateRead, 0, 0).is_ok() => {
-            Ok(Arc::new(Populated(map, Named::of(&file))))
+            Ok(Arc::new(PopulatedMap(map, MappedFileName::of(&file))))
         }
         // No kernel support, or no room for another map: fall back to positioned reads.
-        Ok(_) | Err(_) => Ok(Arc::new(Positioned::new(file)?)),
+        Ok(_) | Err(_) => Ok(Arc::new(PositionedReader::new(file)?)),
     }
 }
 
 /// A map of which only a range that was just populated may be touched.
 #[cfg(target_os = "linux")]
-struct Populated(Mmap, Option<Named>);
+struct PopulatedMap(Mmap, Option<MappedFileName>);
 
 #[cfg(target_os = "linux")]
-impl Mapped for Populated {
+impl Mapped for PopulatedMap {
     fn len(&self) -> usize {
         self.0.len()
     }
@@ -65,9 +65,9 @@ impl Mapped for Populated {
         let Err(error) = self.0.advise_range(Advice::PopulateRead, offset, end - offset) else {
             return Ok(Bytes::copy_from_slice(&self.0[offset..end]));
         };
-        match self.1.as_ref().and_then(Named::reopen) {
+        match self.1.as_ref().and_then(MappedFileName::reopen) {
             // The cause may be a lack of memory. Only a read tells whether the bytes are lost.
-            Some(file) => Positioned { file, length: self.len() }.read(offset, length),
+            Some(file) => PositionedReader { file, length: self.len() }.read(offset, length),
             // EFAULT means that touching the range would have raised SIGBUS.
             None if error.raw_os_error() == Some(rustix::io::Errno::FAULT.raw_os_error()) => {
                 Err(io::Error::other("the disk cannot read it, or the file was cut short"))
@@ -79,10 +79,10 @@ impl Mapped for Populated {
 
 /// The name and inode of a mapped file, which holds no descriptor.
 #[cfg(target_os = "linux")]
-struct Named(std::path::PathBuf, (u64, u64));
+struct MappedFileName(std::path::PathBuf, (u64, u64));
 
 #[cfg(target_os = "linux")]
-impl Named {
+impl MappedFileName {
     fn of(file: &File) -> Option<Self> {
         let path = std::fs::read_link(format!("/proc/self/fd/{}", std::os::fd::AsRawFd::as_raw_fd(file)));
         Some(Self(path.ok()?, Self::inode(file)?))
@@ -100,19 +100,19 @@ impl Named {
 }
 
 /// The fallback: positioned reads, at the cost of one open descriptor per file.
-struct Positioned {
+struct PositionedReader {
     file: File,
     length: usize,
 }
 
-impl Positioned {
+impl PositionedReader {
     fn new(file: File) -> io::Result<Self> {
         let length = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
         Ok(Self { file, length })
     }
 }
 
-impl Mapped for Positioned {
+impl Mapped for PositionedReader {
     fn len(&self) -> usize {
         self.length
     }
@@ -136,7 +136,7 @@ mod tests {
         let bytes: Vec<u8> = (0..length).map(|at| at as u8).collect();
         file.write_all_at(&bytes, 0).unwrap();
         let again = || file.try_clone().unwrap();
-        let maps = vec![map(again()).unwrap(), Arc::new(Positioned::new(again()).unwrap())];
+        let maps = vec![map(again()).unwrap(), Arc::new(PositionedReader::new(again()).unwrap())];
         (file, maps)
     }
 
@@ -155,7 +155,7 @@ mod tests {
     fn positioned_reads_go_through_the_descriptor_that_was_open() {
         let file = tempfile::tempfile().unwrap();
         let open = file.as_raw_fd();
-        assert_eq!(Positioned::new(file).unwrap().file.as_raw_fd(), open);
+        assert_eq!(PositionedReader::new(file).unwrap().file.as_raw_fd(), open);
     }
 
     #[cfg(target_os = "linux")]
@@ -164,7 +164,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let file = File::create(&path).unwrap();
-        let named = Named::of(&file).unwrap();
+        let named = MappedFileName::of(&file).unwrap();
         assert!(named.reopen().is_some());
         std::fs::remove_file(&path).unwrap();
         File::create(&path).unwrap();

@@ -10,13 +10,13 @@ pub(super) fn fleeting(dir: &File) -> Option<String> {
     let mounts = fs::read_to_string("/proc/self/mountinfo").ok()?;
     let mount = mount_of(dir).ok()?;
     let mounts: Vec<Mount<'_>> = mounts.lines().filter_map(Mount::parse).collect();
-    why(&mounts, mount)
+    non_durability_reason(&mounts, mount)
 }
 
 /// The id of the mount that `dir` is on. The path alone is ambiguous when one mount covers another.
 fn mount_of(dir: &File) -> io::Result<u32> {
-    let told = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
-    let id = told.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
+    let reported = fs::read_to_string(format!("/proc/self/fdinfo/{}", dir.as_raw_fd()))?;
+    let id = reported.lines().find_map(|line| line.strip_prefix("mnt_id:")?.trim().parse().ok());
     id.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
@@ -53,7 +53,7 @@ impl<'a> Mount<'a> {
     }
 }
 
-fn why(mounts: &[Mount<'_>], id: u32) -> Option<String> {
+fn non_durability_reason(mounts: &[Mount<'_>], id: u32) -> Option<String> {
     let mount = mounts.iter().find(|mount| mount.id == id)?;
     if mount.is_memory() {
         return Some(format!("{} is in memory ({})", mount.at, mount.kind));
@@ -99,7 +99,7 @@ garbage
     #[test]
     fn mounts_that_keep_nothing_are_told_from_those_that_do() {
         let mounts: Vec<Mount<'_>> = MOUNTS.lines().filter_map(Mount::parse).collect();
-        let check = |id, words: Option<&str>| match (why(&mounts, id), words) {
+        let check = |id, words: Option<&str>| match (non_durability_reason(&mounts, id), words) {
             (Some(why), Some(words)) => assert!(why.contains(words), "{id}: {why}"),
             (why, words) => assert_eq!(why.as_deref(), words, "{id}"),
         };

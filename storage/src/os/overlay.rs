@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-use super::base::{Base, parent};
+use super::base::{BaseDir, parent};
 use super::{OsFile, map, sync};
 use crate::fs::{File, Mapped, read_exact_at};
 
@@ -20,10 +20,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 /// The files that differ from the disk's, by their paths below the directory. `None`: removed.
 #[derive(Debug, Default)]
-pub(super) struct Overlay(Mutex<BTreeMap<PathBuf, Option<Shadow>>>);
+pub(super) struct Overlay(Mutex<BTreeMap<PathBuf, Option<ShadowFile>>>);
 
 impl Overlay {
-    pub(super) fn list(&self, base: &Base, dir: &Path) -> io::Result<Vec<String>> {
+    pub(super) fn list(&self, base: &BaseDir, dir: &Path) -> io::Result<Vec<String>> {
         let mut names = base.list(dir)?;
         for (path, file) in lock(&self.0).iter().filter(|(path, _)| parent(path) == dir) {
             let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -34,7 +34,7 @@ impl Overlay {
         Ok(names)
     }
 
-    pub(super) fn open(&self, base: &Base, path: &Path, writable: bool) -> io::Result<Shadow> {
+    pub(super) fn open(&self, base: &BaseDir, path: &Path, writable: bool) -> io::Result<ShadowFile> {
         let mut files = lock(&self.0);
         if let Some(changed) = files.get(path) {
             return Ok(changed.clone().ok_or(io::ErrorKind::NotFound)?);
@@ -42,18 +42,18 @@ impl Overlay {
         let file = base.open(path, false)?;
         let len = file.len()?;
         let shadow =
-            Shadow(Arc::new(Mutex::new(Content { below: Some((file, len)), len, ..Content::default() })));
+            ShadowFile(Arc::new(Mutex::new(Content { below: Some((file, len)), len, ..Content::default() })));
         if writable {
             files.insert(path.into(), Some(shadow.clone()));
         }
         Ok(shadow)
     }
 
-    pub(super) fn persist(&self, temp: &Shadow, to: &Path) {
+    pub(super) fn persist(&self, temp: &ShadowFile, to: &Path) {
         lock(&self.0).insert(to.into(), Some(temp.clone()));
     }
 
-    pub(super) fn remove(&self, base: &Base, path: &Path) -> io::Result<()> {
+    pub(super) fn remove(&self, base: &BaseDir, path: &Path) -> io::Result<()> {
         self.open(base, path, false)?;
         let mut files = lock(&self.0);
         match base.open(path, false) {
@@ -66,7 +66,7 @@ impl Overlay {
 
 /// A file whose writes stay in memory. Clones share the content.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Shadow(Arc<Mutex<Content>>);
+pub(super) struct ShadowFile(Arc<Mutex<Content>>);
 
 #[derive(Default)]
 struct Content {
@@ -108,7 +108,7 @@ impl Content {
     }
 }
 
-impl File for Shadow {
+impl File for ShadowFile {
     fn len(&self) -> io::Result<u64> {
         Ok(lock(&self.0).len)
     }
@@ -136,7 +136,8 @@ impl File for Shadow {
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
         let Some(OsFile(file)) = content.unchanged() else { return Ok(()) };
-        sync::data(file).or_else(|error| if sync::is_needless(file, &error) { Ok(()) } else { Err(error) })
+        sync::data(file)
+            .or_else(|error| if sync::is_sync_needless(file, &error) { Ok(()) } else { Err(error) })
     }
 
     fn map(&self) -> io::Result<Bytes> {
@@ -152,7 +153,7 @@ impl File for Shadow {
     }
 }
 
-impl Mapped for Shadow {
+impl Mapped for ShadowFile {
     fn len(&self) -> usize {
         usize::try_from(lock(&self.0).len).unwrap_or(usize::MAX)
     }
@@ -173,7 +174,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let on_disk: Vec<u8> = (0..10_000_u32).map(|at| (at % 251 + 1) as u8).collect();
         std::fs::write(dir.path().join("file"), &on_disk).unwrap();
-        let (overlay, base, path) = (Overlay::default(), Base::of(dir.path()).unwrap(), Path::new("file"));
+        let (overlay, base, path) = (Overlay::default(), BaseDir::of(dir.path()).unwrap(), Path::new("file"));
         let (file, mut expected) = (overlay.open(&base, path, true).unwrap(), on_disk.clone());
         for (offset, length, byte) in
             [(5, 1, 9), (4_000, 5_000, 0), (4_095, 2, 7), (9_990, 20, 8), (20_000, 3, 6)]
@@ -185,7 +186,7 @@ mod tests {
             assert_eq!(file.map().unwrap(), expected);
             assert_eq!(mapped.read(4_090, 5_000).unwrap(), expected[4_090..9_090]);
         }
-        overlay.persist(&Shadow::default(), Path::new("new"));
+        overlay.persist(&ShadowFile::default(), Path::new("new"));
         overlay.remove(&base, path).unwrap();
         assert_eq!(overlay.list(&base, Path::new(".")).unwrap(), ["new"]);
         assert_eq!(overlay.remove(&base, path).unwrap_err().kind(), io::ErrorKind::NotFound);

@@ -9,8 +9,8 @@ use std::path::{Component, Path, PathBuf};
 use rustix::fs::{Access, AtFlags, CWD, Mode, OFlags, accessat, statat};
 use rustix::process::geteuid;
 
-use super::base::Base;
-use crate::error::Explained;
+use super::base::BaseDir;
+use crate::error::ExplainedError;
 use crate::fs::LOCK;
 
 const ROOT: u32 = 0;
@@ -30,11 +30,11 @@ pub(super) fn explain(base: BorrowedFd<'_>, path: &Path, error: io::Error) -> io
         true => "correct the mode",
         false => "run as the owner, or make this user the owner of all the files (chown)",
     };
-    let (owner, own) = (user(found.st_uid), user(own));
+    let (owner, own) = (user_name(found.st_uid), user_name(own));
     let why = format!(
         "{error}: {name} has the owner {owner} and the mode {mode:04o}, and this process runs as {own}; {advice}"
     );
-    io::Error::new(error.kind(), Explained(why))
+    io::Error::new(error.kind(), ExplainedError(why))
 }
 
 /// `path`, and each directory on the way to it, from the last to the first.
@@ -42,7 +42,7 @@ fn ancestors(path: &Path) -> impl Iterator<Item = &Path> {
     path.ancestors().map(|path| if path.as_os_str().is_empty() { Path::new(".") } else { path })
 }
 
-fn user(uid: u32) -> String {
+fn user_name(uid: u32) -> String {
     let (users, number) = (fs::read_to_string("/etc/passwd").unwrap_or_default(), uid.to_string());
     let line = users.lines().find(|line| line.split(':').nth(2) == Some(&number));
     match line.and_then(|line| line.split(':').next()) {
@@ -52,7 +52,7 @@ fn user(uid: u32) -> String {
 }
 
 /// `dir` if it exists, or else the directory in which its creation would begin.
-fn nearest(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
+fn nearest_existing(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
     for path in ancestors(dir) {
         match path.metadata() {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
@@ -64,7 +64,7 @@ fn nearest(dir: &Path) -> io::Result<(&Path, fs::Metadata)> {
 
 /// Checks that this process could create `dir`, or files in it. Changes nothing.
 pub fn check_writable(dir: &Path) -> io::Result<()> {
-    let (path, _) = nearest(dir)?;
+    let (path, _) = nearest_existing(dir)?;
     accessat(CWD, path, Access::WRITE_OK | Access::EXEC_OK, AtFlags::empty())
         .map_err(|error| explain(CWD, path, error.into()))
 }
@@ -83,7 +83,7 @@ pub struct Owner {
 impl Owner {
     /// The owner of `dir`, or of its nearest ancestor that exists. `None` unless that is another user and this process is root's.
     pub fn of(dir: &Path) -> Option<Self> {
-        let (home, found) = nearest(dir).ok()?;
+        let (home, found) = nearest_existing(dir).ok()?;
         let below: PathBuf = dir.strip_prefix(home).unwrap_or(dir).into();
         // `..` would lead out of the user's directory.
         if !below.components().all(|part| matches!(part, Component::Normal(_))) {
@@ -101,11 +101,11 @@ impl Owner {
     /// no link is followed.
     pub fn hand_over(&self) -> io::Result<()> {
         let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK;
-        let mut base = Base::of(&self.home)?;
+        let mut base = BaseDir::of(&self.home)?;
         for name in &self.below {
             let dir = base.open_with(name.as_ref(), flags | OFlags::DIRECTORY, Mode::empty())?;
-            self.give(&dir)?;
-            base = Base::from(dir);
+            self.chown(&dir)?;
+            base = BaseDir::from(dir);
         }
         for name in
             base.list(Path::new("."))?.iter().filter(|name| *name == LOCK || crate::names::is_of_node(name))
@@ -113,19 +113,19 @@ impl Owner {
             let file = base.open_with(name.as_ref(), flags, Mode::empty())?;
             // A second name may be anywhere.
             if file.metadata()?.nlink() == 1 {
-                self.give(&file)?;
+                self.chown(&file)?;
             }
         }
         Ok(())
     }
 
-    fn give(&self, file: &fs::File) -> io::Result<()> {
+    fn chown(&self, file: &fs::File) -> io::Result<()> {
         fchown(file, Some(self.uid), Some(self.gid)).and_then(|()| super::sync::all(file))
     }
 }
 
 impl std::fmt::Display for Owner {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&user(self.uid))
+        f.write_str(&user_name(self.uid))
     }
 }

@@ -37,7 +37,7 @@ fn records() -> [Record<'static>; 7] {
 
 fn encoded(record: &Record<'_>, offset: u64) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(record, SegmentId(2).at(65008), &Seed::new(&header()), offset, &mut bytes);
+    encode(record, SegmentId(2).at(65008), &ChecksumSeed::new(&header()), offset, &mut bytes);
     bytes
 }
 
@@ -82,7 +82,9 @@ fn frames_come_back_as_they_were() {
         let frame = encoded(&record, 4096);
         assert_eq!(frame.len() % 8, 0);
         let file = file_with(&frame, 4096);
-        let Found::Valid(found) = read(&Seed::new(&header()), &file, 4096) else { panic!("{record:?}") };
+        let Found::Valid(found) = read(&ChecksumSeed::new(&header()), &file, 4096) else {
+            panic!("{record:?}")
+        };
         assert_eq!(found.record(), Ok(record));
         assert_eq!(found.len(), frame.len() as u64);
         assert_eq!(found.durable, SegmentId(2).at(65008));
@@ -94,7 +96,7 @@ fn frames_come_back_as_they_were() {
         snapshot: None,
     });
     let file = file_with(&encoded(&without, 4096), 4096);
-    let Found::Valid(found) = read(&Seed::new(&header()), &file, 4096) else { panic!() };
+    let Found::Valid(found) = read(&ChecksumSeed::new(&header()), &file, 4096) else { panic!() };
     assert_eq!(found.record(), Ok(without));
 }
 
@@ -112,7 +114,7 @@ fn no_flipped_bit_passes() {
         for bit in 0..frame.len() * 8 {
             let mut file = file_with(&frame, 4096);
             file[4096 + bit / 8] ^= 1 << (bit % 8);
-            let found = read(&Seed::new(&header()), &file, 4096);
+            let found = read(&ChecksumSeed::new(&header()), &file, 4096);
             assert!(matches!(found, Found::Bad { .. }), "bit {bit} of {record:?}");
         }
     }
@@ -123,10 +125,10 @@ fn a_frame_passes_in_its_place_only() {
     for record in records() {
         let frame = encoded(&record, 4096);
         let moved = file_with(&frame, 4104);
-        assert!(matches!(read(&Seed::new(&header()), &moved, 4104), Found::Bad { .. }));
+        assert!(matches!(read(&ChecksumSeed::new(&header()), &moved, 4104), Found::Bad { .. }));
         let file = file_with(&frame, 4096);
         for other in [Header { id: SegmentId(4), ..header() }, Header { salt: 1, ..header() }] {
-            assert!(matches!(read(&Seed::new(&other), &file, 4096), Found::Bad { .. }));
+            assert!(matches!(read(&ChecksumSeed::new(&other), &file, 4096), Found::Bad { .. }));
         }
     }
 }
@@ -139,7 +141,7 @@ fn a_cut_frame_is_never_valid() {
             let mut file = file_with(&frame, 4096);
             file.truncate(4096 + cut);
             assert!(
-                !matches!(read(&Seed::new(&header()), &file, 4096), Found::Valid(_)),
+                !matches!(read(&ChecksumSeed::new(&header()), &file, 4096), Found::Valid(_)),
                 "{cut} of {record:?}"
             );
         }
@@ -150,13 +152,13 @@ fn a_cut_frame_is_never_valid() {
 fn a_length_beyond_the_file_is_bad_and_tells_its_entry() {
     let mut frame = encoded(&records()[3], 4096);
     frame[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
-    let crc = Seed::new(&header()).header_crc(4096, &frame[..36]);
+    let crc = ChecksumSeed::new(&header()).header_crc(4096, &frame[..36]);
     frame[36..40].copy_from_slice(&crc.to_le_bytes());
     let file = file_with(&frame, 4096);
-    let found = read(&Seed::new(&header()), &file, 4096);
+    let found = read(&ChecksumSeed::new(&header()), &file, 4096);
     let what = "the frame reaches beyond the end of the file";
     assert_eq!(found, Found::Bad { kind: Some(4), position: Some(Position::new(41, 7)), what });
-    assert!(matches!(read(&Seed::new(&header()), &file, u64::MAX), Found::Zero));
+    assert!(matches!(read(&ChecksumSeed::new(&header()), &file, u64::MAX), Found::Zero));
 }
 
 #[test]
@@ -194,17 +196,17 @@ fn a_sound_frame_that_makes_no_sense_is_an_error() {
 
 #[test]
 fn the_highest_promise_is_found_at_any_place() {
-    let seed = Seed::new(&header());
+    let seed = ChecksumSeed::new(&header());
     let mut file = vec![0x11; 8192];
-    assert_eq!(highest_promise(&seed, &file, 4096), None);
+    assert_eq!(highest_durable_lsn(&seed, &file, 4096), None);
     for (offset, durable) in [(4800, Lsn(5)), (5000, Lsn(9)), (6000, Lsn(7))] {
         let mut frame = Vec::new();
         encode(&Record::Synced, durable, &seed, offset, &mut frame);
         file[offset as usize..offset as usize + 40].copy_from_slice(&frame);
     }
-    assert_eq!(highest_promise(&seed, &file, 4096), Some((Lsn(9), 5000)));
-    assert_eq!(highest_promise(&seed, &file, 5001), Some((Lsn(7), 6000)));
-    assert_eq!(highest_promise(&seed, &file, 8192), None);
+    assert_eq!(highest_durable_lsn(&seed, &file, 4096), Some((Lsn(9), 5000)));
+    assert_eq!(highest_durable_lsn(&seed, &file, 5001), Some((Lsn(7), 6000)));
+    assert_eq!(highest_durable_lsn(&seed, &file, 8192), None);
 }
 
 /// A payload may hold anything, and one in 2^32 of its places passes for a header: a torn one must not look
@@ -212,12 +214,12 @@ fn the_highest_promise_is_found_at_any_place() {
 #[test]
 fn a_promise_of_what_lies_behind_it_is_none() {
     let header = header();
-    let seed = Seed::new(&header);
+    let seed = ChecksumSeed::new(&header);
     for (durable, counts) in [(4800, true), (4801, false)] {
         let mut file = vec![0; 8192];
         let mut frame = Vec::new();
         encode(&Record::Synced, header.id.at(durable), &seed, 4800, &mut frame);
         file[4800..4840].copy_from_slice(&frame);
-        assert_eq!(highest_promise(&seed, &file, 4096).is_some(), counts, "{durable}");
+        assert_eq!(highest_durable_lsn(&seed, &file, 4096).is_some(), counts, "{durable}");
     }
 }

@@ -5,7 +5,7 @@ use crate::record::kind_name;
 use crate::segment::HEADER_LEN;
 use crate::types::Position;
 
-use super::walk::{AtEnd, Walked};
+use super::walk::{AtEnd, WalkedLog};
 
 /// What was found after the last valid frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(super) enum Found {
 
 /// Where in its segment the log ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum EndLocation {
     /// Where a segment's OPEN belongs.
     Start,
     /// After other frames of the same segment.
@@ -29,7 +29,7 @@ pub(super) enum Place {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Witness {
     /// A frame after the end proves that bytes at the end were synced.
-    Promised,
+    ProvesSync,
     /// A later segment has its OPEN, so this one was sealed durably.
     Begun,
     /// No frame proves a sync beyond the end, and some frames before the end have no witness yet.
@@ -43,12 +43,12 @@ pub(super) enum Step {
     /// Synced bytes are damaged.
     Refuse,
     /// The log ends here.
-    End(Ending),
+    End(TailRepair),
 }
 
 /// What repair writes at the log's end.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ending {
+pub(super) enum TailRepair {
     /// SYNCED: the last frames are intact but have no witness.
     Attest,
     /// OPEN: the segment has none yet.
@@ -57,67 +57,69 @@ pub(super) enum Ending {
     Keep,
 }
 
-pub(super) fn step(found: Found, place: Place, witness: Witness) -> Step {
-    match (found, place, witness) {
+pub(super) fn step(found: Found, location: EndLocation, witness: Witness) -> Step {
+    match (found, location, witness) {
         // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
-        (Found::Zero | Found::Bad, Place::Start | Place::Inside, Witness::Promised) => Step::Refuse,
+        (Found::Zero | Found::Bad, EndLocation::Start | EndLocation::Inside, Witness::ProvesSync) => {
+            Step::Refuse
+        }
         // OPEN is written only after the previous segment's SEAL is durable, so this segment's SEAL was lost.
-        (Found::Zero | Found::Bad, Place::Start | Place::Inside, Witness::Begun) => Step::Refuse,
+        (Found::Zero | Found::Bad, EndLocation::Start | EndLocation::Inside, Witness::Begun) => Step::Refuse,
         // The crash came between the sync of the batch that ended with SEAL and the sync of the next one: OPEN was not
         // written yet, was lost in the cache, or is torn.
-        (Found::Zero | Found::Bad, Place::Start, Witness::Unattested | Witness::Attested) => {
-            Step::End(Ending::Open)
+        (Found::Zero | Found::Bad, EndLocation::Start, Witness::Unattested | Witness::Attested) => {
+            Step::End(TailRepair::Open)
         }
         // A clean end whose SYNCED was lost in a power cut: the batch is complete, synced or not.
-        (Found::Zero, Place::Inside, Witness::Unattested) => Step::End(Ending::Attest),
+        (Found::Zero, EndLocation::Inside, Witness::Unattested) => Step::End(TailRepair::Attest),
         // A crash in the middle of a batch. Its complete frames may stay: every prefix is a valid Raft state.
-        (Found::Bad, Place::Inside, Witness::Unattested) => Step::End(Ending::Attest),
+        (Found::Bad, EndLocation::Inside, Witness::Unattested) => Step::End(TailRepair::Attest),
         // A clean end. Another SYNCED would let a crash loop fill the disk.
-        (Found::Zero, Place::Inside, Witness::Attested) => Step::End(Ending::Keep),
+        (Found::Zero, EndLocation::Inside, Witness::Attested) => Step::End(TailRepair::Keep),
         // A crash in the middle of a batch, of which no frame is complete.
-        (Found::Bad, Place::Inside, Witness::Attested) => Step::End(Ending::Keep),
+        (Found::Bad, EndLocation::Inside, Witness::Attested) => Step::End(TailRepair::Keep),
     }
 }
 
 /// Applies the decision table to a walked log; `Refuse` becomes the error.
-pub(super) fn decide(walked: &Walked) -> Result<Ending, OpenError> {
+pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenError> {
     let found = match walked.at_end {
         AtEnd::Zero => Found::Zero,
         AtEnd::Bad { .. } => Found::Bad,
     };
-    let place = match walked.end.offset() == HEADER_LEN {
-        true => Place::Start,
-        false => Place::Inside,
+    let location = match walked.end.offset() == HEADER_LEN {
+        true => EndLocation::Start,
+        false => EndLocation::Inside,
     };
-    let witness = if walked.promise.is_some_and(|(durable, _)| durable > walked.end) {
-        Witness::Promised
+    let witness = if walked.witnessed.is_some_and(|(durable, _)| durable > walked.end) {
+        Witness::ProvesSync
     } else if walked.end.segment_id() < walked.newest {
         Witness::Begun
-    } else if walked.is_attested() {
+    } else if walked.is_fully_witnessed() {
         Witness::Attested
     } else {
         Witness::Unattested
     };
-    match step(found, place, witness) {
+    match step(found, location, witness) {
         Step::Refuse => Err(OpenError::Damaged(damage(walked))),
         Step::End(ending) => {
-            match (found, place, ending) {
-                (Found::Bad, Place::Inside, _) => sometimes!("a log ended in the middle of a batch"),
-                (_, Place::Start, _) => sometimes!("a log ended before the OPEN of a segment"),
-                (_, _, Ending::Keep) => sometimes!("a log ended as it was attested"),
+            match (found, location, ending) {
+                (Found::Bad, EndLocation::Inside, _) => sometimes!("a log ended in the middle of a batch"),
+                (_, EndLocation::Start, _) => sometimes!("a log ended before the OPEN of a segment"),
+                (_, _, TailRepair::Keep) => sometimes!("a log ended as it was attested"),
                 _ => {}
             }
             // Checked last: damage also causes missing entries, and should be reported as the cause.
             walked
                 .replay
-                .check_whole()
+                .check_complete()
                 .map_err(|what| OpenError::damaged(&walked.tail.path, walked.end.offset(), what))?;
             Ok(ending)
         }
     }
 }
 
-fn damage(walked: &Walked) -> Damage {
+fn damage(walked: &WalkedLog) -> Damage {
     let (what, entry) = match &walked.at_end {
         AtEnd::Zero => ("zeros instead of a frame".to_owned(), None),
         AtEnd::Bad { kind: None, what, .. } => ((*what).to_owned(), None),
@@ -126,7 +128,7 @@ fn damage(walked: &Walked) -> Damage {
             (format!("{} frame: {what}", kind_name(*kind)), entry)
         }
     };
-    let witness = match walked.promise {
+    let witness = match walked.witnessed {
         Some((durable, at)) if durable > walked.end => {
             format!("the frame at {at} proves that all before {durable} was synced")
         }
@@ -144,13 +146,13 @@ mod tests {
     #[test]
     fn only_a_witness_refuses_and_only_an_unattested_end_grows_the_log() {
         for found in [Found::Zero, Found::Bad] {
-            for place in [Place::Start, Place::Inside] {
-                assert_eq!(step(found, place, Witness::Promised), Step::Refuse);
-                assert_eq!(step(found, place, Witness::Begun), Step::Refuse);
+            for location in [EndLocation::Start, EndLocation::Inside] {
+                assert_eq!(step(found, location, Witness::ProvesSync), Step::Refuse);
+                assert_eq!(step(found, location, Witness::Begun), Step::Refuse);
             }
-            assert_eq!(step(found, Place::Start, Witness::Unattested), Step::End(Ending::Open));
-            assert_eq!(step(found, Place::Inside, Witness::Unattested), Step::End(Ending::Attest));
-            assert_eq!(step(found, Place::Inside, Witness::Attested), Step::End(Ending::Keep));
+            assert_eq!(step(found, EndLocation::Start, Witness::Unattested), Step::End(TailRepair::Open));
+            assert_eq!(step(found, EndLocation::Inside, Witness::Unattested), Step::End(TailRepair::Attest));
+            assert_eq!(step(found, EndLocation::Inside, Witness::Attested), Step::End(TailRepair::Keep));
         }
     }
 }

@@ -7,11 +7,11 @@ use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file::{self, Identity, NodeFile};
 use crate::options::Options;
-use crate::record::{self, Found, OPEN_LEN, Open, Record, Seed};
+use crate::record::{self, ChecksumSeed, Found, OPEN_LEN, Open, Record};
 use crate::segment::{self, HEADER_LEN, Header};
 use crate::snapshot;
 use crate::types::{DiskId, HardState, Position, Term};
-use crate::wal::Pace;
+use crate::wal::ChoreProgress;
 
 use super::survey::read_segment;
 
@@ -24,7 +24,7 @@ const FIRST: Open = Open {
 };
 
 /// Creates the first segment and NODE, unless they exist. Returns whether it created them.
-pub(super) fn make_if_new<F: Fs>(
+pub(super) fn create_if_absent<F: Fs>(
     fs: &F,
     dir: &Path,
     identity: Identity,
@@ -32,7 +32,7 @@ pub(super) fn make_if_new<F: Fs>(
 ) -> Result<bool, OpenError> {
     let names = fs.list(dir).map_err(OpenError::io("list", dir))?;
     let disk = if names.iter().any(|name| name == node_file::NAME) {
-        match unborn(fs, dir, identity, &names)? {
+        match incomplete_directory_id(fs, dir, identity, &names)? {
             Some(disk) => disk,
             None => return Ok(false),
         }
@@ -43,8 +43,8 @@ pub(super) fn make_if_new<F: Fs>(
     let salt = segment::salt(fs).map_err(OpenError::io("generate a salt for", dir))?;
     let header = Header { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
     let mut frame = Vec::new();
-    record::encode(&Record::Open(FIRST), Lsn(0), &Seed::new(&header), HEADER_LEN, &mut frame);
-    segment::make(fs, dir, &header, &frame, &Pace::default())?;
+    record::encode(&Record::Open(FIRST), Lsn(0), &ChecksumSeed::new(&header), HEADER_LEN, &mut frame);
+    segment::make(fs, dir, &header, &frame, &ChoreProgress::default())?;
     node_file::write(fs, dir, &NodeFile::new(disk, identity))?;
     Ok(true)
 }
@@ -52,7 +52,7 @@ pub(super) fn make_if_new<F: Fs>(
 /// The disk id of a directory that has NODE and only the initial OPEN, so no open ever got as far as SYNCED. Such a directory is
 /// created again: if the directory sync after NODE failed, the visible names may not be on the disk, and no later sync would put
 /// them there. Renaming the files into place again does.
-fn unborn<F: Fs>(
+fn incomplete_directory_id<F: Fs>(
     fs: &F,
     dir: &Path,
     identity: Identity,
@@ -68,7 +68,7 @@ fn unborn<F: Fs>(
     }
     for id in ids {
         let (header, bytes) = read_segment(fs, &dir.join(segment::file_name(id)), id)?;
-        let seed = Seed::new(&header);
+        let seed = ChecksumSeed::new(&header);
         let begins = match record::read(&seed, &bytes, HEADER_LEN) {
             Found::Valid(frame) if frame.record().ok() == Some(Record::Open(FIRST)) => true,
             // Any other first frame means that the log has been used.
@@ -79,7 +79,7 @@ fn unborn<F: Fs>(
         // The first test suffices for a directory in use; the second scans the whole file.
         let used = matches!(record::read(&seed, &bytes, behind), Found::Valid(_))
             || record::is_later(&seed, &bytes, behind)
-            || record::highest_promise(&seed, &bytes, behind).is_some();
+            || record::highest_durable_lsn(&seed, &bytes, behind).is_some();
         if header.disk != node.disk || begins != (id == SegmentId::FIRST) || used {
             return Ok(None);
         }
@@ -98,7 +98,9 @@ pub(super) fn refuse_if_used<F: Fs>(fs: &F, dir: &Path, names: &[String]) -> Res
         match segment::parse_file_name(name) {
             Some(SegmentId::FIRST) => {
                 let (header, bytes) = read_segment(fs, &dir.join(name), SegmentId::FIRST)?;
-                if record::highest_promise(&Seed::new(&header), &bytes, HEADER_LEN + OPEN_LEN).is_some() {
+                if record::highest_durable_lsn(&ChecksumSeed::new(&header), &bytes, HEADER_LEN + OPEN_LEN)
+                    .is_some()
+                {
                     return Err(missing());
                 }
             }

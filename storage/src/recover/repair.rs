@@ -13,19 +13,19 @@ use crate::record::{self, Open, Record};
 use crate::segment::{self, HEADER_LEN};
 use crate::snapshot;
 
-use super::cases::Ending;
-use super::replay::Replayed;
+use super::cases::TailRepair;
+use super::replay::ReplayedSegment;
 use super::survey::Survey;
-use super::walk::{Loaded, Walked};
+use super::walk::{LoadedSegment, WalkedLog};
 
 /// Repairs the log's tail. Afterwards `walked.end` is the LSN of the next frame, and all before `walked.durable` is durable.
-pub(super) fn apply<F: Fs>(fs: &F, walked: &mut Walked, ending: Ending) -> Result<(), OpenError> {
+pub(super) fn apply<F: Fs>(fs: &F, walked: &mut WalkedLog, ending: TailRepair) -> Result<(), OpenError> {
     if let Some(before) = &walked.before_tail {
         sometimes!("a segment before the last was written again");
         // That segment is complete: it ends with SEAL.
         let from = unproven_from(walked, before);
         let file = fs.open(&before.path, true).map_err(OpenError::io("open", &before.path))?;
-        rewrite(&file, before, from..walked.replay.said.offset())?;
+        rewrite(&file, before, from..walked.replay.last_content_end.offset())?;
         file.sync_data().map_err(OpenError::io("sync", &before.path))?;
     }
     let tail = &walked.tail;
@@ -36,22 +36,22 @@ pub(super) fn apply<F: Fs>(fs: &F, walked: &mut Walked, ending: Ending) -> Resul
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
 
     let end = walked.end;
-    let (record, promise) = match ending {
-        Ending::Attest => (Record::Synced, end),
+    let (record, witnessed) = match ending {
+        TailRepair::Attest => (Record::Synced, end),
         // OPEN's durable_lsn is the end of the previous segment; this one holds nothing yet.
-        Ending::Open => (Record::Open(open(walked)), walked.replay.said),
-        Ending::Keep => {
+        TailRepair::Open => (Record::Open(open(walked)), walked.replay.last_content_end),
+        TailRepair::Keep => {
             walked.durable = end;
             return Ok(());
         }
     };
     let mut frame = Vec::new();
-    record::encode(&record, promise, &tail.seed, end.offset(), &mut frame);
+    record::encode(&record, witnessed, &tail.seed, end.offset(), &mut frame);
     write_all_at(&file, &frame, end.offset()).map_err(OpenError::io("write", &tail.path))?;
     file.sync_data().map_err(OpenError::io("sync", &tail.path))?;
     if let Record::Open(open) = record {
         let before = open.last.index;
-        walked.replay.segments.push(Replayed { id: tail.id, before, table: Default::default() });
+        walked.replay.segments.push(ReplayedSegment { id: tail.id, before, table: Default::default() });
         walked.replay.holds_snapshot = false;
     }
     walked.end = Lsn(end.0 + frame.len() as u64);
@@ -60,46 +60,46 @@ pub(super) fn apply<F: Fs>(fs: &F, walked: &mut Walked, ending: Ending) -> Resul
 }
 
 /// The offset in `segment` from which on no witness proves the bytes durable.
-fn unproven_from(walked: &Walked, segment: &Loaded) -> u64 {
+fn unproven_from(walked: &WalkedLog, segment: &LoadedSegment) -> u64 {
     match walked.durable.segment_id() == segment.id {
         true => walked.durable.offset(),
         false => HEADER_LEN,
     }
 }
 
-fn open(walked: &Walked) -> Open {
+fn open(walked: &WalkedLog) -> Open {
     let state = walked.replay.state;
     Open {
-        previous: walked.replay.said,
+        previous: walked.replay.last_content_end,
         last: state.last,
         hard_state: state.hard_state,
         snapshot: state.snapshot,
     }
 }
 
-fn rewrite(file: &impl File, segment: &Loaded, range: Range<u64>) -> Result<(), OpenError> {
+fn rewrite(file: &impl File, segment: &LoadedSegment, range: Range<u64>) -> Result<(), OpenError> {
     let bytes = segment.bytes.get(range.start as usize..range.end as usize).unwrap_or_default();
     write_all_at(file, bytes, range.start).map_err(OpenError::io("write", &segment.path))
 }
 
 /// Unlinks segments left over from a purge, oldest first, and snapshots that the log does not refer to. Call it only after the
 /// log's end has its witness: until then a crash could leave a shorter log that needs them. Some file systems need space even to
-/// unlink; the result is then `Cleared::Partly`.
+/// unlink; the result is then `ObsoleteCleanup::Partial`.
 pub(super) fn remove_superfluous<F: Fs>(
     fs: &F,
     survey: &Survey,
-    walked: &Walked,
-) -> Result<Cleared, OpenError> {
+    walked: &WalkedLog,
+) -> Result<ObsoleteCleanup, OpenError> {
     let segments = survey.segments.range(..walked.start).map(|(_, segment)| segment.path.clone());
     let in_force = walked.replay.state.snapshot.map(|snapshot| snapshot.position);
     let others = survey.snapshots.iter().filter(|&&position| Some(position) != in_force);
     let snapshots = others.map(|&position| survey.dir.join(snapshot::file_name(position)));
-    let (mut removed, mut cleared) = (false, Cleared::Wholly);
+    let (mut removed, mut cleared) = (false, ObsoleteCleanup::Complete);
     for path in segments.chain(snapshots) {
         match fs.remove(&path) {
             Err(error) if is_no_space(&error) => {
                 tracing::warn!(path = %path.display(), "no space to unlink obsolete files; trying again later");
-                cleared = Cleared::Partly;
+                cleared = ObsoleteCleanup::Partial;
                 break;
             }
             gone => gone.map_err(OpenError::io("unlink", &path))?,
@@ -115,7 +115,7 @@ pub(super) fn remove_superfluous<F: Fs>(
 
 /// Whether all obsolete files were deleted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cleared {
-    Wholly,
-    Partly,
+pub(super) enum ObsoleteCleanup {
+    Complete,
+    Partial,
 }

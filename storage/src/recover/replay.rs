@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::lsn::{Lsn, SegmentId};
 use crate::record::{self, Frame, Open, Record};
-use crate::sealed::Table;
+use crate::sealed::OffsetTable;
 use crate::segment::Header;
 use crate::state::LogState;
 use crate::types::{Entry, EntryMeta, Index, Position, SnapshotMark};
@@ -14,11 +14,11 @@ use crate::types::{Entry, EntryMeta, Index, Position, SnapshotMark};
 pub(crate) struct Replay {
     pub(crate) state: LogState,
     /// The segments walked, oldest first.
-    pub(crate) segments: Vec<Replayed>,
+    pub(crate) segments: Vec<ReplayedSegment>,
     /// Highest durable_lsn seen: everything before it was synced.
     pub(crate) durable: Lsn,
     /// End of the last frame that is not SYNCED.
-    pub(crate) said: Lsn,
+    pub(crate) last_content_end: Lsn,
     /// The last segment has a SNAPSHOT record.
     pub(crate) holds_snapshot: bool,
     pub(crate) frames: u64,
@@ -37,11 +37,11 @@ pub(crate) struct Replay {
 
 /// One segment, replayed.
 #[derive(Debug)]
-pub(crate) struct Replayed {
+pub(crate) struct ReplayedSegment {
     pub(crate) id: SegmentId,
     /// The log's last index at the start of the segment.
     pub(crate) before: Index,
-    pub(crate) table: Table,
+    pub(crate) table: OffsetTable,
 }
 
 /// Where the log continues after a frame.
@@ -62,7 +62,7 @@ impl Replay {
     pub(crate) fn apply(&mut self, header: &Header, offset: u64, frame: &Frame<'_>) -> Result<Next, String> {
         let at = header.id.at(offset);
         let record = frame.record()?;
-        self.check_place(header, at, frame, &record)?;
+        self.check_frame_position(header, at, frame, &record)?;
         let mut next = Next::Frame;
         match record {
             Record::Open(open) => self.open(at, &open, frame.durable)?,
@@ -93,14 +93,14 @@ impl Replay {
             | Record::Truncate(_)
             | Record::Entry { .. }
             | Record::Snapshot(_)
-            | Record::Seal { .. } => self.said = Lsn(at.0 + frame.len()),
+            | Record::Seal { .. } => self.last_content_end = Lsn(at.0 + frame.len()),
         }
         Ok(next)
     }
 
     /// Checks the rules for every frame: OPEN comes first and only first, durable_lsn never decreases or exceeds the frame's own
     /// LSN, and the space reserved for SYNCED and SEAL is free.
-    fn check_place(
+    fn check_frame_position(
         &self,
         header: &Header,
         at: Lsn,
@@ -136,17 +136,17 @@ impl Replay {
         if durable != open.previous {
             return Err(format!("OPEN has durable_lsn {durable}, the prior SEAL ends at {}", open.previous));
         }
-        let told = LogState { last: open.last, hard_state: open.hard_state, snapshot: open.snapshot };
+        let declared = LogState { last: open.last, hard_state: open.hard_state, snapshot: open.snapshot };
         if self.segments.is_empty() {
             // The log begins here: there is nothing to compare with.
-            self.state = told;
+            self.state = declared;
             self.first = open.last.index.next();
-        } else if told != self.state || open.previous != self.said {
+        } else if declared != self.state || open.previous != self.last_content_end {
             return Err("OPEN differs from the log before it".to_owned());
         }
         self.holds_snapshot = false;
         let before = open.last.index;
-        self.segments.push(Replayed { id: at.segment_id(), before, table: Table::default() });
+        self.segments.push(ReplayedSegment { id: at.segment_id(), before, table: OffsetTable::default() });
         Ok(())
     }
 
@@ -169,7 +169,7 @@ impl Replay {
     }
 
     fn truncate(&mut self, to: Position) -> Result<(), String> {
-        self.agrees(to)?;
+        self.check_entry_matches(to)?;
         self.state.truncate(to)?;
         self.metas.truncate(to.index.next().0.saturating_sub(self.first.0) as usize);
         self.ends.truncate(self.metas.len());
@@ -182,7 +182,7 @@ impl Replay {
 
     fn mark(&mut self, mark: &SnapshotMark) -> Result<(), String> {
         if !mark.reset {
-            self.agrees(mark.snapshot.position)?;
+            self.check_entry_matches(mark.snapshot.position)?;
         }
         self.state.mark(mark)?;
         self.holds_snapshot = true;
@@ -197,14 +197,14 @@ impl Replay {
         Ok(())
     }
 
-    /// The offset table of the current segment. Its OPEN came first, see [`Replay::check_place`].
-    fn table(&mut self) -> Result<&mut Table, String> {
+    /// The offset table of the current segment. Its OPEN came first, see [`Replay::check_frame_position`].
+    fn table(&mut self) -> Result<&mut OffsetTable, String> {
         let segment = self.segments.last_mut().ok_or("no OPEN before it")?;
         Ok(&mut segment.table)
     }
 
     /// Checks that the entry at `position.index`, if it was replayed, has `position.term` and ends there.
-    fn agrees(&self, position: Position) -> Result<(), String> {
+    fn check_entry_matches(&self, position: Position) -> Result<(), String> {
         let at = position.index.0.checked_sub(self.first.0).and_then(|at| usize::try_from(at).ok());
         match at.and_then(|at| self.metas.get(at).zip(self.ends.get(at))) {
             Some((meta, _)) if meta.term != position.term => {
@@ -216,7 +216,7 @@ impl Replay {
     }
 
     /// Checks, after the last frame, that every entry above the snapshot was replayed.
-    pub(crate) fn check_whole(&self) -> Result<(), String> {
+    pub(crate) fn check_complete(&self) -> Result<(), String> {
         let (base, last) = (self.state.base().index, self.state.last.index);
         match last.0.checked_sub(base.0) == Some(self.live().len() as u64) {
             true => Ok(()),

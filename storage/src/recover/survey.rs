@@ -8,7 +8,7 @@ use crate::fs::{File, Fs, LOCK, read_exact_at};
 use crate::lsn::SegmentId;
 use crate::media::{self, ReadFailure};
 use crate::node_file::{self, Identity, NodeFile};
-use crate::record::{self, Found, Open, Record, Seed};
+use crate::record::{self, ChecksumSeed, Found, Open, Record};
 use crate::segment::{self, HEADER_LEN, Header, HeaderError};
 use crate::snapshot;
 use crate::table::TableName;
@@ -22,23 +22,23 @@ const BESIDE_THE_LOG: [&str; 5] = [node_file::NAME, LOCK, crate::boots::FILE_NAM
 pub(crate) struct Survey {
     pub(crate) dir: PathBuf,
     pub(crate) node: NodeFile,
-    pub(crate) segments: BTreeMap<SegmentId, Surveyed>,
+    pub(crate) segments: BTreeMap<SegmentId, SurveyedSegment>,
     pub(crate) snapshots: Vec<Position>,
     unfinished: Vec<String>,
 }
 
 /// A segment's header and first frame.
 #[derive(Debug)]
-pub(crate) struct Surveyed {
+pub(crate) struct SurveyedSegment {
     pub(crate) path: PathBuf,
     pub(crate) header: Header,
     /// The first frame, if it is a valid OPEN.
     pub(crate) open: Option<Open>,
 }
 
-impl Surveyed {
-    pub(crate) fn seed(&self) -> Seed {
-        Seed::new(&self.header)
+impl SurveyedSegment {
+    pub(crate) fn seed(&self) -> ChecksumSeed {
+        ChecksumSeed::new(&self.header)
     }
 }
 
@@ -53,7 +53,7 @@ pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
     let (mut segments, mut snapshots, mut unfinished) = (BTreeMap::new(), Vec::new(), Vec::new());
     for name in names {
         if let Some(id) = segment::parse_file_name(&name) {
-            segments.insert(id, look_at(fs, dir.join(name), id, &node)?);
+            segments.insert(id, survey_segment(fs, dir.join(name), id, &node)?);
         } else if let Some(position) = snapshot::parse_file_name(&name) {
             snapshots.push(position);
         } else if temp_names::is_leftover(fs, dir, &name, node.disk) {
@@ -69,7 +69,7 @@ pub(crate) fn survey<F: Fs>(fs: &F, dir: &Path) -> Result<Survey, OpenError> {
 
 impl Survey {
     /// The segment `id`. A missing one is damage.
-    pub(crate) fn segment(&self, id: SegmentId) -> Result<&Surveyed, OpenError> {
+    pub(crate) fn segment(&self, id: SegmentId) -> Result<&SurveyedSegment, OpenError> {
         let missing =
             || OpenError::damaged(&self.dir.join(segment::file_name(id)), 0, "the segment is missing");
         self.segments.get(&id).ok_or_else(missing)
@@ -132,7 +132,12 @@ fn sync_file<F: Fs>(fs: &F, path: &Path) -> Result<(), OpenError> {
     file.sync_data().map_err(OpenError::io("sync", path))
 }
 
-fn look_at<F: Fs>(fs: &F, path: PathBuf, id: SegmentId, node: &NodeFile) -> Result<Surveyed, OpenError> {
+fn survey_segment<F: Fs>(
+    fs: &F,
+    path: PathBuf,
+    id: SegmentId,
+    node: &NodeFile,
+) -> Result<SurveyedSegment, OpenError> {
     let file = fs.open(&path, false).map_err(OpenError::io("open", &path))?;
     let header = read_header(&file, &path, id)?;
     if header.disk != node.disk {
@@ -141,18 +146,18 @@ fn look_at<F: Fs>(fs: &F, path: PathBuf, id: SegmentId, node: &NodeFile) -> Resu
     }
     let mut head = vec![0; (HEADER_LEN + record::OPEN_LEN) as usize];
     read_at(&file, &path, &mut head)?;
-    if record::is_later(&Seed::new(&header), &head, HEADER_LEN) {
-        return Err(OpenError::later_frame(&path));
+    if record::is_later(&ChecksumSeed::new(&header), &head, HEADER_LEN) {
+        return Err(OpenError::later_frame_error(&path));
     }
     // The walk diagnoses a first frame that is not a valid OPEN. Here it only means that the log cannot start in this segment.
-    let open = match record::read(&Seed::new(&header), &head, HEADER_LEN) {
+    let open = match record::read(&ChecksumSeed::new(&header), &head, HEADER_LEN) {
         Found::Valid(frame) => match frame.record() {
             Ok(Record::Open(open)) => Some(open),
             Ok(_) | Err(_) => None,
         },
         Found::Zero | Found::Bad { .. } => None,
     };
-    Ok(Surveyed { path, header, open })
+    Ok(SurveyedSegment { path, header, open })
 }
 
 /// Reads the header of segment `id`, and checks the file's length against it.

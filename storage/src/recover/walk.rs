@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use crate::error::{Damage, OpenError};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
-use crate::record::{self, Found, OPEN_LEN, Record, Seed, kind_name};
+use crate::record::{self, ChecksumSeed, Found, OPEN_LEN, Record, kind_name};
 use crate::segment::{self, HEADER_LEN, Header};
 use crate::types::{Entry, Index, Position};
 
@@ -17,7 +17,7 @@ const SECTOR: u64 = 512;
 
 /// A log, read from its beginning to its end.
 #[derive(Debug)]
-pub(crate) struct Walked {
+pub(crate) struct WalkedLog {
     pub(crate) replay: Replay,
     /// The first segment walked: older ones are left over from a purge.
     pub(crate) start: SegmentId,
@@ -27,13 +27,13 @@ pub(crate) struct Walked {
     /// What was found at `end` instead of a frame.
     pub(crate) at_end: AtEnd,
     /// The highest durable_lsn in any frame after `end`, and that frame's LSN.
-    pub(crate) promise: Option<(Lsn, Lsn)>,
+    pub(crate) witnessed: Option<(Lsn, Lsn)>,
     /// The highest segment that has a valid OPEN.
     pub(crate) newest: SegmentId,
     /// The segment that `end` is in.
-    pub(crate) tail: Loaded,
+    pub(crate) tail: LoadedSegment,
     /// The segment before the tail, if the tail has no OPEN to prove it durable.
-    pub(crate) before_tail: Option<Loaded>,
+    pub(crate) before_tail: Option<LoadedSegment>,
 }
 
 /// What was found after the last valid frame.
@@ -54,15 +54,15 @@ pub(crate) enum AtEnd {
 
 /// A segment in memory. Repair writes back from this copy, never from a second read.
 #[derive(Debug)]
-pub(crate) struct Loaded {
+pub(crate) struct LoadedSegment {
     pub(crate) id: SegmentId,
     pub(crate) path: PathBuf,
     pub(crate) header: Header,
-    pub(crate) seed: Seed,
+    pub(crate) seed: ChecksumSeed,
     pub(crate) bytes: Vec<u8>,
 }
 
-impl Loaded {
+impl LoadedSegment {
     /// Bytes from `offset`, where the valid frames end, up to the last non-zero byte that was written to this segment.
     pub(crate) fn written_from(&self, offset: u64) -> u64 {
         let mut end = self.bytes.len() as u64;
@@ -82,7 +82,7 @@ impl Loaded {
 }
 
 /// Walks the log, and keeps the entries whose payload begins with `keep`. Changes nothing.
-pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<Walked, OpenError> {
+pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<WalkedLog, OpenError> {
     let newest = newest(survey)?;
     let newest_loaded = load(fs, survey, newest)?;
     let start = start(fs, survey, &newest_loaded)?;
@@ -96,19 +96,19 @@ pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<W
             None => load(fs, survey, id)?,
         };
         match walk_segment(&mut replay, &segment)? {
-            Ended::Sealed(next) => {
+            SegmentEnd::Sealed(next) => {
                 before_tail = Some(segment);
                 id = next;
             }
-            Ended::At(offset, at_end) => break (segment, offset, at_end),
+            SegmentEnd::At(offset, at_end) => break (segment, offset, at_end),
         }
     };
     let end = tail.id.at(offset);
     let durable = replay.durable.max(start.at(HEADER_LEN));
     // An OPEN proves that all of the previous segment is durable.
     before_tail = before_tail.filter(|_| offset == HEADER_LEN);
-    let promise = highest_promise(fs, survey, &tail, offset)?;
-    Ok(Walked { replay, start, end, durable, at_end, promise, newest, tail, before_tail })
+    let witnessed = highest_durable_lsn(fs, survey, &tail, offset)?;
+    Ok(WalkedLog { replay, start, end, durable, at_end, witnessed, newest, tail, before_tail })
 }
 
 /// The highest segment that has a valid OPEN, which is where the log ends if nothing is damaged.
@@ -126,7 +126,7 @@ fn newest(survey: &Survey) -> Result<SegmentId, OpenError> {
 
 /// The index of the current snapshot at the end of the newest segment (from its OPEN or a later SNAPSHOT record), and the offset
 /// at which the segment's valid frames end.
-fn snapshot_index(survey: &Survey, newest: &Loaded) -> (Index, u64) {
+fn snapshot_index(survey: &Survey, newest: &LoadedSegment) -> (Index, u64) {
     let open = survey.segments.get(&newest.id).and_then(|segment| segment.open);
     let mut base = open.and_then(|open| open.snapshot).map_or(Index(0), |snapshot| snapshot.position.index);
     let mut offset = HEADER_LEN;
@@ -140,7 +140,7 @@ fn snapshot_index(survey: &Survey, newest: &Loaded) -> (Index, u64) {
 }
 
 /// Where replay starts: the newest segment for which the snapshot covers all earlier entries.
-fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, OpenError> {
+fn start<F: Fs>(fs: &F, survey: &Survey, newest: &LoadedSegment) -> Result<SegmentId, OpenError> {
     let (base, end) = snapshot_index(survey, newest);
     let whole = |open: crate::record::Open| open.last.index <= base;
     let begins =
@@ -149,12 +149,12 @@ fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, O
         return Ok(id);
     }
     if record::is_later(&newest.seed, &newest.bytes, end) {
-        return Err(OpenError::later_frame(&newest.path));
+        return Err(OpenError::later_frame_error(&newest.path));
     }
     // If the valid frames end before the synced bytes do, the SNAPSHOT record may be after the damage, which the walk will
     // report.
-    let promise = highest_promise(fs, survey, newest, end)?;
-    if promise.is_some_and(|(durable, _)| durable > newest.id.at(end)) {
+    let witnessed = highest_durable_lsn(fs, survey, newest, end)?;
+    if witnessed.is_some_and(|(durable, _)| durable > newest.id.at(end)) {
         return Ok(newest.id);
     }
     // Either an OPEN on the way is damaged, or the file before the oldest is gone.
@@ -172,34 +172,34 @@ fn start<F: Fs>(fs: &F, survey: &Survey, newest: &Loaded) -> Result<SegmentId, O
 }
 
 /// Loads a whole segment that the survey has found.
-pub(crate) fn load<F: Fs>(fs: &F, survey: &Survey, id: SegmentId) -> Result<Loaded, OpenError> {
+pub(crate) fn load<F: Fs>(fs: &F, survey: &Survey, id: SegmentId) -> Result<LoadedSegment, OpenError> {
     let path = survey.segment(id)?.path.clone();
     let (header, bytes) = read_segment(fs, &path, id)?;
-    Ok(Loaded { id, path, header, seed: Seed::new(&header), bytes })
+    Ok(LoadedSegment { id, path, header, seed: ChecksumSeed::new(&header), bytes })
 }
 
-enum Ended {
+enum SegmentEnd {
     /// With SEAL: the log continues in the given segment.
     Sealed(SegmentId),
     /// At this offset, which holds no valid frame.
     At(u64, AtEnd),
 }
 
-fn walk_segment(replay: &mut Replay, segment: &Loaded) -> Result<Ended, OpenError> {
+fn walk_segment(replay: &mut Replay, segment: &LoadedSegment) -> Result<SegmentEnd, OpenError> {
     let is_later = |offset| record::is_later(&segment.seed, &segment.bytes, offset);
     let mut offset = HEADER_LEN;
     loop {
         let frame = match record::read(&segment.seed, &segment.bytes, offset) {
             Found::Valid(frame) => frame,
-            Found::Zero => return Ok(Ended::At(offset, AtEnd::Zero)),
-            Found::Bad { .. } if is_later(offset) => return Err(OpenError::later_frame(&segment.path)),
+            Found::Zero => return Ok(SegmentEnd::At(offset, AtEnd::Zero)),
+            Found::Bad { .. } if is_later(offset) => return Err(OpenError::later_frame_error(&segment.path)),
             Found::Bad { kind, position, what } => {
-                return Ok(Ended::At(offset, AtEnd::Bad { kind, position, what }));
+                return Ok(SegmentEnd::At(offset, AtEnd::Bad { kind, position, what }));
             }
         };
         let next = replay.apply(&segment.header, offset, &frame).map_err(|what| {
             if is_later(offset) {
-                return OpenError::later_frame(&segment.path);
+                return OpenError::later_frame_error(&segment.path);
             }
             let entry = (frame.kind == 4).then_some(frame.position);
             let what = format!("{} frame does not follow: {what}", kind_name(frame.kind));
@@ -207,37 +207,37 @@ fn walk_segment(replay: &mut Replay, segment: &Loaded) -> Result<Ended, OpenErro
         })?;
         match next {
             Next::Frame => offset += frame.len(),
-            Next::Segment(id) => return Ok(Ended::Sealed(id)),
+            Next::Segment(id) => return Ok(SegmentEnd::Sealed(id)),
         }
     }
 }
 
 /// Scans every aligned offset after the end, in this and all later segments, for the frame with the highest durable_lsn.
-fn highest_promise<F: Fs>(
+fn highest_durable_lsn<F: Fs>(
     fs: &F,
     survey: &Survey,
-    tail: &Loaded,
+    tail: &LoadedSegment,
     offset: u64,
 ) -> Result<Option<(Lsn, Lsn)>, OpenError> {
-    let in_tail = record::highest_promise(&tail.seed, &tail.bytes, offset);
+    let in_tail = record::highest_durable_lsn(&tail.seed, &tail.bytes, offset);
     let mut highest = in_tail.map(|(durable, at)| (durable, tail.id.at(at)));
     for &id in survey.segments.range(tail.id.plus(1)..).map(|(id, _)| id) {
         let later = load(fs, survey, id)?;
-        let found = record::highest_promise(&later.seed, &later.bytes, HEADER_LEN);
+        let found = record::highest_durable_lsn(&later.seed, &later.bytes, HEADER_LEN);
         let found = found.map(|(durable, at)| (durable, id.at(at)));
         highest = highest.into_iter().chain(found).max_by_key(|(durable, _)| *durable);
     }
     Ok(highest)
 }
 
-impl Walked {
+impl WalkedLog {
     /// Whether there are only SYNCED frames between the last proven sync and the end.
-    pub(crate) fn is_attested(&self) -> bool {
-        self.replay.said <= self.durable
+    pub(crate) fn is_fully_witnessed(&self) -> bool {
+        self.replay.last_content_end <= self.durable
     }
 
     /// Bytes after the log's end that were written to this segment.
-    pub(crate) fn written_behind_end(&self) -> u64 {
+    pub(crate) fn bytes_after_end(&self) -> u64 {
         self.tail.written_from(self.end.offset())
     }
 

@@ -53,7 +53,7 @@ pub(super) const CHUNK_CRC: usize = 4;
 /// Bytes of a full chunk in the file.
 pub(super) const CHUNK_STEP: usize = CHUNK_CRC + CHUNK;
 pub(crate) const TRAILER: usize = 64;
-pub(super) const HEADER_MIN: usize = FIXED + TAIL;
+pub(super) const HEADER_MIN: usize = HEADER_FIXED_BYTES + HEADER_TAIL_BYTES;
 const HEADER_MAX: usize = HEADER_MIN + 8 * MEMBERS_MAX;
 /// From version 2 on.
 const HEADER_MAX_LATER: usize = HEADER_MIN + ROSTER_MAX;
@@ -65,13 +65,13 @@ const VERSION: u32 = 1;
 /// The header holds a configuration.
 const VERSION_ROSTER: u32 = 2;
 /// Bytes of a header before the node ids, and after them.
-const FIXED: usize = 64;
-const TAIL: usize = 8;
+const HEADER_FIXED_BYTES: usize = 64;
+const HEADER_TAIL_BYTES: usize = 8;
 const CRC: usize = 4;
 
 /// Why a header or a trailer was rejected.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Fault {
+pub(super) enum FormatError {
     Damaged(&'static str),
     /// Intact, but written by a version that this one does not support.
     Unsupported(&'static str),
@@ -103,7 +103,7 @@ impl Layout {
     }
 
     /// The numbers of the chunks that overlap this byte range of the file.
-    pub(super) fn among(&self, bytes: Range<u64>) -> Range<u64> {
+    pub(super) fn chunks_overlapping(&self, bytes: Range<u64>) -> Range<u64> {
         let [start, end] = [bytes.start, bytes.end].map(|at| at.saturating_sub(self.header));
         start / CHUNK_STEP as u64..end.div_ceil(CHUNK_STEP as u64).min(self.chunks)
     }
@@ -124,7 +124,7 @@ pub(super) fn chunk_crc(number: u64, content: &[u8]) -> u32 {
 }
 
 /// Verifies `chunk` (checksum, then content) as chunk `number`, and returns its content.
-pub(super) fn open_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
+pub(super) fn verify_chunk(number: u64, chunk: &[u8]) -> Option<&[u8]> {
     let (crc, content) = chunk.split_first_chunk::<CHUNK_CRC>()?;
     (u32::from_le_bytes(*crc) == chunk_crc(number, content)).then_some(content)
 }
@@ -150,44 +150,44 @@ pub(super) fn encode_header(header: &Header, roster: &[u8]) -> Vec<u8> {
     bytes.extend_from_slice(&0u32.to_le_bytes());
     bytes.extend_from_slice(members);
     bytes.extend_from_slice(&0u32.to_le_bytes());
-    seal(bytes)
+    append_crc(bytes)
 }
 
 /// The length that a header claims, checked against the bounds. `start` is at least its first [`HEADER_MIN`] bytes.
-pub(super) fn header_len(start: &[u8]) -> Result<usize, Fault> {
+pub(super) fn header_len(start: &[u8]) -> Result<usize, FormatError> {
     // The last byte of a magic is a version.
     if !start.starts_with(&MAGIC[..7]) {
-        return Err(Fault::Damaged("the header's magic is not there"));
+        return Err(FormatError::Damaged("the header's magic is not there"));
     }
     let length = u32_at(start, 12)? as usize;
     let most = if u32_at(start, 8)? == VERSION { HEADER_MAX } else { HEADER_MAX_LATER };
     let possible = (HEADER_MIN..=most).contains(&length);
-    if possible { Ok(length) } else { Err(Fault::Damaged("the header's length is out of bounds")) }
+    if possible { Ok(length) } else { Err(FormatError::Damaged("the header's length is out of bounds")) }
 }
 
 /// Decodes a header of exactly its claimed length, and its configuration. Version 1 has no configuration, version 2 no voters.
-pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), Fault> {
-    if header_len(bytes)? != bytes.len() || !is_sealed(bytes) {
-        return Err(Fault::Damaged("the header's checksum does not match"));
+pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), FormatError> {
+    if header_len(bytes)? != bytes.len() || !has_valid_crc(bytes) {
+        return Err(FormatError::Damaged("the header's checksum does not match"));
     }
     let version = u32_at(bytes, 8)?;
     if !bytes.starts_with(&MAGIC) || ![VERSION, VERSION_ROSTER].contains(&version) {
-        return Err(Fault::Unsupported("a format version"));
+        return Err(FormatError::Unsupported("a format version"));
     }
     if u64_at(bytes, 48)? != 0 || u32_at(bytes, 60)? != 0 {
-        return Err(Fault::Unsupported("a group or learners"));
+        return Err(FormatError::Unsupported("a group or learners"));
     }
-    let members = bytes.get(FIXED..bytes.len() - TAIL).unwrap_or_default();
+    let members = bytes.get(HEADER_FIXED_BYTES..bytes.len() - HEADER_TAIL_BYTES).unwrap_or_default();
     let count = u32_at(bytes, 56)? as usize;
     let (voters, roster) = match version {
         VERSION => (decode_voters(members, count)?, Bytes::new()),
         _ if members.is_empty() || members.len() != count => {
-            return Err(Fault::Damaged("the header's length does not fit its configuration"));
+            return Err(FormatError::Damaged("the header's length does not fit its configuration"));
         }
         _ => (BTreeSet::new(), Bytes::copy_from_slice(members)),
     };
-    if u32_at(bytes, bytes.len() - TAIL)? != 0 {
-        return Err(Fault::Unsupported("a header field"));
+    if u32_at(bytes, bytes.len() - HEADER_TAIL_BYTES)? != 0 {
+        return Err(FormatError::Unsupported("a header field"));
     }
     let header = Header {
         position: Position { index: Index(u64_at(bytes, 16)?), term: Term(u64_at(bytes, 24)?) },
@@ -197,14 +197,14 @@ pub(super) fn decode_header(bytes: &[u8]) -> Result<(Header, Bytes), Fault> {
     Ok((header, roster))
 }
 
-fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, Fault> {
+fn decode_voters(bytes: &[u8], count: usize) -> Result<BTreeSet<NodeId>, FormatError> {
     let (ids, rest) = bytes.as_chunks::<8>();
     if ids.len() != count || !rest.is_empty() {
-        return Err(Fault::Damaged("the header's length does not fit its voters"));
+        return Err(FormatError::Damaged("the header's length does not fit its voters"));
     }
     let voters: Vec<u64> = ids.iter().map(|id| u64::from_le_bytes(*id)).collect();
     if voters.first() == Some(&0) || !voters.is_sorted_by(|low, high| low < high) {
-        return Err(Fault::Damaged("the header's fields are out of order"));
+        return Err(FormatError::Damaged("the header's fields are out of order"));
     }
     Ok(voters.into_iter().map(NodeId).collect())
 }
@@ -216,18 +216,18 @@ pub(super) fn encode_trailer(trailer: &Trailer) -> Vec<u8> {
     bytes.extend_from_slice(&trailer.length.to_le_bytes());
     bytes.extend_from_slice(&trailer.digest);
     bytes.extend_from_slice(&0u32.to_le_bytes());
-    seal(bytes)
+    append_crc(bytes)
 }
 
-pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, Fault> {
+pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, FormatError> {
     if !bytes.starts_with(&TRAILER_MAGIC[..7]) {
-        return Err(Fault::Damaged("the trailer is not there: the file was cut short or overwritten"));
+        return Err(FormatError::Damaged("the trailer is not there: the file was cut short or overwritten"));
     }
-    if bytes.len() != TRAILER || !is_sealed(bytes) {
-        return Err(Fault::Damaged("the trailer's checksum does not match"));
+    if bytes.len() != TRAILER || !has_valid_crc(bytes) {
+        return Err(FormatError::Damaged("the trailer's checksum does not match"));
     }
     if !bytes.starts_with(&TRAILER_MAGIC) || u32_at(bytes, 56)? != 0 {
-        return Err(Fault::Unsupported("a trailer format"));
+        return Err(FormatError::Unsupported("a trailer format"));
     }
     Ok(Trailer { content: u64_at(bytes, 8)?, length: u64_at(bytes, 16)?, digest: array(bytes, 24)? })
 }
@@ -235,12 +235,12 @@ pub(super) fn decode_trailer(bytes: &[u8]) -> Result<Trailer, Fault> {
 /// Whether `head` begins with an intact header of a later format, whose file may have any layout.
 pub(crate) fn is_later(head: &[u8]) -> bool {
     let header = header_len(head).ok().and_then(|length| head.get(..length));
-    header.is_some_and(|header| matches!(decode_header(header), Err(Fault::Unsupported(_))))
+    header.is_some_and(|header| matches!(decode_header(header), Err(FormatError::Unsupported(_))))
 }
 
 /// Where a file has its trailer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Ending {
+pub(crate) enum TrailerLocation {
     /// At its end, intact or not.
     InPlace,
     /// Before its end, or at the end of a file of another length than it records. No damage of a disk does that.
@@ -249,7 +249,7 @@ pub(crate) enum Ending {
     Absent,
 }
 
-impl Ending {
+impl TrailerLocation {
     /// `tail` is the last bytes of a file of `length` bytes.
     pub(crate) fn of(tail: &[u8], length: u64) -> Self {
         let mut places = tail.windows(TRAILER).rev().enumerate();
@@ -274,28 +274,28 @@ impl Ending {
 }
 
 /// Appends the CRC-32 of `bytes`.
-fn seal(mut bytes: Vec<u8>) -> Vec<u8> {
+fn append_crc(mut bytes: Vec<u8>) -> Vec<u8> {
     let crc = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&crc.to_le_bytes());
     bytes
 }
 
-fn is_sealed(bytes: &[u8]) -> bool {
+fn has_valid_crc(bytes: &[u8]) -> bool {
     bytes
         .split_last_chunk::<CRC>()
         .is_some_and(|(before, crc)| u32::from_le_bytes(*crc) == crc32fast::hash(before))
 }
 
-fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], Fault> {
+fn array<const N: usize>(bytes: &[u8], at: usize) -> Result<[u8; N], FormatError> {
     let field = bytes.get(at..at + N).and_then(|field| field.try_into().ok());
-    field.ok_or(Fault::Damaged("the header ends within a field"))
+    field.ok_or(FormatError::Damaged("the header ends within a field"))
 }
 
-fn u32_at(bytes: &[u8], at: usize) -> Result<u32, Fault> {
+fn u32_at(bytes: &[u8], at: usize) -> Result<u32, FormatError> {
     array(bytes, at).map(u32::from_le_bytes)
 }
 
-fn u64_at(bytes: &[u8], at: usize) -> Result<u64, Fault> {
+fn u64_at(bytes: &[u8], at: usize) -> Result<u64, FormatError> {
     array(bytes, at).map(u64::from_le_bytes)
 }
 
@@ -317,7 +317,7 @@ mod tests {
     fn resealed(mut bytes: Vec<u8>, at: usize, value: &[u8]) -> Vec<u8> {
         bytes[at..at + value.len()].copy_from_slice(value);
         bytes.truncate(bytes.len() - CRC);
-        seal(bytes)
+        append_crc(bytes)
     }
 
     #[test]
@@ -326,10 +326,11 @@ mod tests {
         assert_eq!(decode_header(&sound).unwrap().0.membership.voters.len(), 3);
         let of = |at: usize, value: &[u8]| decode_header(&resealed(header(), at, value)).unwrap_err();
         let damaged = |at: usize, value: &[u8], words: &str| match of(at, value) {
-            Fault::Damaged(what) => assert!(what.contains(words), "{what}"),
-            Fault::Unsupported(what) => panic!("{what}"),
+            FormatError::Damaged(what) => assert!(what.contains(words), "{what}"),
+            FormatError::Unsupported(what) => panic!("{what}"),
         };
-        let unsupported = |at: usize, value: &[u8]| assert!(matches!(of(at, value), Fault::Unsupported(_)));
+        let unsupported =
+            |at: usize, value: &[u8]| assert!(matches!(of(at, value), FormatError::Unsupported(_)));
         damaged(0, b"OTHERSNP", "magic");
         damaged(12, &(sound.len() as u32 + 8).to_le_bytes(), "checksum");
         damaged(12, &(HEADER_MAX as u32 + 1).to_le_bytes(), "out of bounds");
@@ -341,9 +342,9 @@ mod tests {
         damaged(64, &0u64.to_le_bytes(), "out of order");
         damaged(64, &2u64.to_le_bytes(), "out of order");
         damaged(72, &4u64.to_le_bytes(), "out of order");
-        unsupported(sound.len() - TAIL, &1u32.to_le_bytes());
+        unsupported(sound.len() - HEADER_TAIL_BYTES, &1u32.to_le_bytes());
         unsupported(7, &[2]);
-        assert!(matches!(decode_header(&sound[..sound.len() - 1]), Err(Fault::Damaged(_))));
+        assert!(matches!(decode_header(&sound[..sound.len() - 1]), Err(FormatError::Damaged(_))));
     }
 
     #[test]
@@ -354,14 +355,16 @@ mod tests {
         assert_eq!(&roster[..], b"roster");
         let damaged =
             |at: usize, value: &[u8], words: &str| match decode_header(&resealed(sound.clone(), at, value)) {
-                Err(Fault::Damaged(what)) => assert!(what.contains(words), "{what}"),
+                Err(FormatError::Damaged(what)) => assert!(what.contains(words), "{what}"),
                 other => panic!("{other:?}"),
             };
         damaged(8, &1u32.to_le_bytes(), "does not fit its voters");
         damaged(56, &5u32.to_le_bytes(), "does not fit its configuration");
         damaged(56, &0u32.to_le_bytes(), "does not fit its configuration");
         damaged(12, &(HEADER_MAX_LATER as u32 + 1).to_le_bytes(), "out of bounds");
-        assert!(is_later(&resealed(sound.clone(), sound.len() - TAIL, &[1])) && !is_later(&sound));
+        assert!(
+            is_later(&resealed(sound.clone(), sound.len() - HEADER_TAIL_BYTES, &[1])) && !is_later(&sound)
+        );
         let empty = resealed(with_roster(b""), 8, &2u32.to_le_bytes());
         assert!(decode_header(&empty).is_err(), "three voters are no roster of three bytes");
         let longest = with_roster(&[7; ROSTER_MAX]);
@@ -375,7 +378,7 @@ mod tests {
         assert_eq!(decode_trailer(&sound), Ok(trailer));
         assert!(decode_trailer(&resealed(sound.clone(), 56, &[1])).is_err());
         assert!(decode_trailer(&resealed(sound.clone(), 0, b"X")).is_err());
-        assert!(decode_trailer(&seal(sound.clone())).is_err(), "longer than a trailer");
+        assert!(decode_trailer(&append_crc(sound.clone())).is_err(), "longer than a trailer");
         assert!(decode_trailer(&sound[..TRAILER - 1]).is_err());
     }
 }

@@ -23,12 +23,12 @@ mod write;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::error::{lacks_descriptors, unless_explained};
+use crate::error::{advice_unless_explained, lacks_descriptors};
 use crate::media::ReadFailure;
 use crate::types::{ClusterId, Index, Membership, Position, Term};
 
 pub use format::{CHUNK, MEMBERS_MAX, ROSTER_MAX};
-pub(crate) use format::{Ending, MAGIC, TRAILER, TRAILER_MAGIC, is_later};
+pub(crate) use format::{MAGIC, TRAILER, TRAILER_MAGIC, TrailerLocation, is_later};
 #[doc(hidden)]
 pub use read::Arriving;
 pub(crate) use read::verify_recorded;
@@ -49,7 +49,7 @@ pub struct Header {
 /// Operations of [`SnapshotError::Io`] whose failure leaves the disk unchanged.
 pub(crate) const OPEN: &str = "open";
 pub(crate) const READ: &str = "read";
-pub(crate) const MAKE: &str = "make a temporary file for";
+pub(crate) const CREATE_TEMP: &str = "make a temporary file for";
 
 /// Why a snapshot file could not be written or read.
 #[derive(Debug, thiserror::Error)]
@@ -154,7 +154,9 @@ impl SnapshotError {
         match self {
             // A failed open or create leaves nothing behind. A directory that could not be opened for its sync is synced when the
             // same snapshot is published again.
-            Self::Io { op, source, .. } => ![OPEN, READ, MAKE].contains(op) && !lacks_descriptors(source),
+            Self::Io { op, source, .. } => {
+                ![OPEN, READ, CREATE_TEMP].contains(op) && !lacks_descriptors(source)
+            }
             Self::Failed { .. } => true,
             Self::Damaged { .. }
             | Self::Unreadable { .. }
@@ -188,8 +190,11 @@ impl SnapshotError {
 }
 
 fn advice(source: &io::Error) -> &'static str {
-    let is_shortage = lacks_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
-    unless_explained(source, if is_shortage { "; fix the cause and try again" } else { "; check the disk" })
+    let is_transient_shortage = lacks_descriptors(source) || source.kind() == io::ErrorKind::OutOfMemory;
+    advice_unless_explained(
+        source,
+        if is_transient_shortage { "; fix the cause and try again" } else { "; check the disk" },
+    )
 }
 
 /// The name of the snapshot of `position`: `snap-<index>-<term>.snap`, 16 hexadecimal digits each.

@@ -9,8 +9,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::format::{
-    self, CHUNK_CRC, CHUNK_STEP, Fault, HEADER_MIN, Layout, TRAILER, decode_header, decode_trailer,
-    open_chunk,
+    self, CHUNK_CRC, CHUNK_STEP, FormatError, HEADER_MIN, Layout, TRAILER, decode_header, decode_trailer,
+    verify_chunk,
 };
 use super::{Header, OPEN, SnapshotError, file_name, parse_file_name};
 use crate::fs::{File, Fs, Mapped};
@@ -22,7 +22,7 @@ use crate::types::SnapshotId;
 pub struct Reader {
     path: PathBuf,
     pub(super) map: Arc<dyn Mapped>,
-    checked: Checked,
+    checked: VerifiedFile,
 }
 
 // The file is only read, so a panic leaves no broken state; `dyn Mapped` does not declare that.
@@ -50,7 +50,7 @@ impl Reader {
         let path = dir.join(file_name(id.position));
         let file = open(fs, &path)?;
         check_length(&file, &path, id)?;
-        let checked = Check::new(&path).ends(&file)?;
+        let checked = Verifier::new(&path).read_header_and_trailer(&file)?;
         check_id(&checked, &path, id)?;
         Self::map(path, file, checked)
     }
@@ -92,11 +92,11 @@ impl Reader {
         path: &Path,
         progress: impl FnMut(u64, u64),
     ) -> Result<Self, SnapshotError> {
-        let checked = Check::new(path).finish_with_progress(&file, progress)?;
+        let checked = Verifier::new(path).finish_with_progress(&file, progress)?;
         Self::map(path.to_path_buf(), file, checked)
     }
 
-    fn map(path: PathBuf, file: impl File, checked: Checked) -> Result<Self, SnapshotError> {
+    fn map(path: PathBuf, file: impl File, checked: VerifiedFile) -> Result<Self, SnapshotError> {
         let map = file.mapped().map_err(|error| SnapshotError::io("map", &path, error))?;
         if map.len() as u64 != checked.id.length {
             return Err(SnapshotError::damaged(&path, map.len() as u64, "the file changed its length"));
@@ -146,7 +146,7 @@ impl Reader {
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`].
     pub fn read_checked(&self, offset: u64, length: usize) -> Result<Bytes, SnapshotError> {
         let bytes = self.read(offset, length)?;
-        let mut chunks = self.checked.layout.among(offset..offset + bytes.len() as u64);
+        let mut chunks = self.checked.layout.chunks_overlapping(offset..offset + bytes.len() as u64);
         chunks.try_for_each(|number| self.chunk(number).map(drop))?;
         Ok(bytes)
     }
@@ -159,7 +159,7 @@ impl Reader {
     fn chunk(&self, number: u64) -> Result<Bytes, SnapshotError> {
         let (offset, length) = self.checked.layout.chunk(number);
         let chunk = self.read(offset, length)?;
-        match open_chunk(number, &chunk) {
+        match verify_chunk(number, &chunk) {
             Some(_) => Ok(chunk.slice(CHUNK_CRC..)),
             None => Err(SnapshotError::damaged(&self.path, offset, BAD_CHUNK)),
         }
@@ -196,7 +196,11 @@ pub fn verify<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Header, Snap
 }
 
 /// As [`verify`], and returns everything that the check found.
-pub(crate) fn verify_recorded<F: Fs>(fs: &F, dir: &Path, id: &SnapshotId) -> Result<Checked, SnapshotError> {
+pub(crate) fn verify_recorded<F: Fs>(
+    fs: &F,
+    dir: &Path,
+    id: &SnapshotId,
+) -> Result<VerifiedFile, SnapshotError> {
     let path = dir.join(file_name(id.position));
     check_against(&open(fs, &path)?, &path, id)
 }
@@ -225,14 +229,14 @@ pub fn verify_file<F: Fs>(fs: &F, path: &Path) -> Result<(SnapshotId, Header), S
 /// As [`verify`], for the header alone.
 pub fn read_header<F: Fs>(fs: &F, path: &Path) -> Result<(Header, Bytes), SnapshotError> {
     let file = open(fs, path)?;
-    let (header, roster, _) = Check::new(path).header(&file, file_len(&file, path)?)?;
+    let (header, roster, _) = Verifier::new(path).header(&file, file_len(&file, path)?)?;
     Ok((header, roster))
 }
 
 const BAD_CHUNK: &str = "a chunk's checksum does not match";
 
 #[derive(Clone, Debug)]
-pub(crate) struct Checked {
+pub(crate) struct VerifiedFile {
     pub(super) id: SnapshotId,
     pub(super) header: Header,
     pub(crate) roster: Bytes,
@@ -246,7 +250,7 @@ fn open<F: Fs>(fs: &F, path: &Path) -> Result<F::File, SnapshotError> {
     })
 }
 
-fn check_against(file: &impl File, path: &Path, id: &SnapshotId) -> Result<Checked, SnapshotError> {
+fn check_against(file: &impl File, path: &Path, id: &SnapshotId) -> Result<VerifiedFile, SnapshotError> {
     check_length(file, path, id)?;
     let checked = check(file, path)?;
     check_id(&checked, path, id)?;
@@ -262,7 +266,7 @@ fn check_length(file: &impl File, path: &Path, id: &SnapshotId) -> Result<(), Sn
     Err(SnapshotError::damaged(path, length.min(id.length), what))
 }
 
-fn check_id(checked: &Checked, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
+fn check_id(checked: &VerifiedFile, path: &Path, id: &SnapshotId) -> Result<(), SnapshotError> {
     if checked.id != *id {
         return Err(SnapshotError::damaged(path, 0, "it is not the snapshot that was recorded"));
     }
@@ -270,12 +274,12 @@ fn check_id(checked: &Checked, path: &Path, id: &SnapshotId) -> Result<(), Snaps
 }
 
 /// Verifies a whole file with a buffer of one chunk: first the trailer and the header, which determine the layout.
-fn check(file: &impl File, path: &Path) -> Result<Checked, SnapshotError> {
-    Check::new(path).finish(file)
+fn check(file: &impl File, path: &Path) -> Result<VerifiedFile, SnapshotError> {
+    Verifier::new(path).finish(file)
 }
 
 /// An incremental verification from the first byte to the last, which can follow a file while it grows.
-pub(super) struct Check {
+pub(super) struct Verifier {
     path: PathBuf,
     buffer: Vec<u8>,
     digest: Box<blake3::Hasher>,
@@ -283,11 +287,11 @@ pub(super) struct Check {
     layout: Option<Layout>,
     /// The first chunk that is not verified yet.
     next: u64,
-    /// The encoded configuration, once [`Check::follow`] has read the header.
+    /// The encoded configuration, once [`Verifier::verify_next_chunk`] has read the header.
     pub(super) roster: Bytes,
 }
 
-impl Check {
+impl Verifier {
     pub(super) fn new(path: &Path) -> Self {
         Self {
             path: path.into(),
@@ -300,7 +304,7 @@ impl Check {
     }
 
     /// The next chunk's content, if the chunk ends before `missing`, the part of the file that has not arrived yet.
-    pub(super) fn follow(
+    pub(super) fn verify_next_chunk(
         &mut self,
         file: &impl File,
         missing: Range<u64>,
@@ -316,7 +320,7 @@ impl Check {
     }
 
     /// Verifies the rest of a complete file.
-    pub(super) fn finish(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
+    pub(super) fn finish(&mut self, file: &impl File) -> Result<VerifiedFile, SnapshotError> {
         self.finish_with_progress(file, |_, _| {})
     }
 
@@ -324,8 +328,8 @@ impl Check {
         &mut self,
         file: &impl File,
         mut progress: impl FnMut(u64, u64),
-    ) -> Result<Checked, SnapshotError> {
-        let checked = self.ends(file)?;
+    ) -> Result<VerifiedFile, SnapshotError> {
+        let checked = self.read_header_and_trailer(file)?;
         while self.next < checked.layout.chunks {
             self.chunk(file, &checked.layout)?;
             progress(self.digest.count() + TRAILER as u64, checked.id.length);
@@ -338,7 +342,7 @@ impl Check {
     }
 
     /// Reads the header and the trailer, and checks them against the file's length.
-    fn ends(&mut self, file: &impl File) -> Result<Checked, SnapshotError> {
+    fn read_header_and_trailer(&mut self, file: &impl File) -> Result<VerifiedFile, SnapshotError> {
         let length = file_len(file, &self.path)?;
         let Some(end) = length.checked_sub(TRAILER as u64).filter(|end| *end >= HEADER_MIN as u64) else {
             return Err(SnapshotError::damaged(
@@ -359,7 +363,7 @@ impl Check {
                 SnapshotError::damaged(&self.path, end, "the trailer's lengths are not the file's")
             })?;
         let id = SnapshotId { position: header.position, length, digest: trailer.digest };
-        Ok(Checked { id, header, roster, layout })
+        Ok(VerifiedFile { id, header, roster, layout })
     }
 
     /// `length` bytes at `offset`; at most a chunk with its checksum.
@@ -376,7 +380,7 @@ impl Check {
         let claimed = format::header_len(self.read(file, 0, HEADER_MIN)?);
         let length = claimed.map_err(|fault| self.fault(0, fault))?;
         if length as u64 > end {
-            return Err(self.fault(0, Fault::Damaged("the header does not fit the file")));
+            return Err(self.fault(0, FormatError::Damaged("the header does not fit the file")));
         }
         let decoded = decode_header(self.read(file, 0, length)?);
         let (header, roster) = decoded.map_err(|fault| self.fault(0, fault))?;
@@ -390,28 +394,30 @@ impl Check {
         let (offset, length) = layout.chunk(self.next);
         self.read(file, offset, length)?;
         let chunk = self.buffer.get(..length).unwrap_or_default();
-        let content = open_chunk(self.next, chunk)
+        let content = verify_chunk(self.next, chunk)
             .ok_or_else(|| SnapshotError::damaged(&self.path, offset, BAD_CHUNK))?;
         self.digest.update(chunk);
         self.next += 1;
         Ok(content)
     }
 
-    fn fault(&self, offset: u64, fault: Fault) -> SnapshotError {
+    fn fault(&self, offset: u64, fault: FormatError) -> SnapshotError {
         match fault {
-            Fault::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
-            Fault::Unsupported(what) => SnapshotError::Unsupported { path: self.path.to_path_buf(), what },
+            FormatError::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
+            FormatError::Unsupported(what) => {
+                SnapshotError::Unsupported { path: self.path.to_path_buf(), what }
+            }
         }
     }
 }
 
 /// Verifies the chunks of a snapshot file whose length is not known yet, so that a stream of other bytes is stopped early.
-pub struct Arriving(Check);
+pub struct Arriving(Verifier);
 
 impl Arriving {
     /// Errors call the file `path`.
     pub fn new(path: &Path) -> Self {
-        Self(Check::new(path))
+        Self(Verifier::new(path))
     }
 
     /// Verifies the header and the chunks that end by `end`, which is before the file's last chunk.

@@ -374,10 +374,10 @@ fn publishing_syncs_then_renames_then_syncs_the_directory() {
 #[test]
 fn a_named_file_is_whole_after_any_crash() {
     let fs = disk();
-    fs.keep_photos();
+    fs.record_states();
     let id = write(&fs, &pattern(1500)).unwrap();
     let done = fs.calls();
-    for (call, photo) in fs.take_photos() {
+    for (call, photo) in fs.take_recorded_states() {
         for after in photo.cuts(256, call).chain([photo.kill()]) {
             match verify(&after, Path::new(DIR), &id) {
                 Ok(_) => {}

@@ -6,17 +6,17 @@ use std::path::{Path, PathBuf};
 use super::format::{
     self, CHUNK_CRC, CHUNK_STEP, HEADER_MIN, TRAILER, Trailer, encode_header, encode_trailer,
 };
-use super::{Header, MAKE, MEMBERS_MAX, ROSTER_MAX, SnapshotError, file_name, read};
+use super::{CREATE_TEMP, Header, MEMBERS_MAX, ROSTER_MAX, SnapshotError, file_name, read};
 use crate::fs::{File, Fs, write_all_at};
-use crate::segment::IoFailed;
+use crate::segment::IoFailure;
 use crate::types::{Position, SnapshotId};
 use crate::wal::DirGuard;
 
 /// Upper bound on a snapshot's unsynced bytes, so that the log's next sync does not have to wait for the whole file.
 pub const SYNC_STEP: u64 = 8 * 1024 * 1024;
 /// Bytes between two syncs: what a disk writes in a millisecond or two. The log's spares are synced in steps too.
-const APART: u64 = 2 * 1024 * 1024;
-const _: () = assert!(APART <= SYNC_STEP, "SYNC_STEP bounds the unsynced bytes");
+const SYNC_INTERVAL_BYTES: u64 = 2 * 1024 * 1024;
+const _: () = assert!(SYNC_INTERVAL_BYTES <= SYNC_STEP, "SYNC_STEP bounds the unsynced bytes");
 
 /// Writes one snapshot, holding one chunk in memory. Dropped unpublished, it leaves nothing behind.
 pub struct Writer<F: Fs> {
@@ -83,7 +83,7 @@ impl<F: Fs> Writer<F> {
                 self.end_chunk()?;
             }
         }
-        self.output.usable()
+        self.output.check_usable()
     }
 
     /// Writes the trailer, syncs the file, renames it and syncs the directory. On `Ok` the file is durable under [`file_name`]
@@ -108,7 +108,7 @@ impl<F: Fs> Writer<F> {
     }
 
     fn end(&mut self) -> Result<SnapshotId, SnapshotError> {
-        self.output.usable()?;
+        self.output.check_usable()?;
         self.end_chunk()?;
         let length = self.output.offset + TRAILER as u64;
         let digest = *self.digest.finalize().as_bytes();
@@ -143,7 +143,7 @@ impl<F: Fs> Writer<F> {
 pub struct Receiver<F: Fs> {
     output: Output<F>,
     id: SnapshotId,
-    check: read::Check,
+    check: read::Verifier,
 }
 
 impl<F: Fs> Receiver<F> {
@@ -161,7 +161,7 @@ impl<F: Fs> Receiver<F> {
             return Err(SnapshotError::Mismatch { path, what: "no snapshot is that short" });
         }
         let output = Output::create(fs, dir, id.position)?;
-        Ok(Self { check: read::Check::new(&output.path), output, id })
+        Ok(Self { check: read::Verifier::new(&output.path), output, id })
     }
 
     /// As [`Writer::guarded`].
@@ -188,7 +188,7 @@ impl<F: Fs> Receiver<F> {
     /// [`SnapshotError::Io`]; after the last two every call returns [`SnapshotError::Failed`].
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
         if bytes.len() as u64 > self.id.length.saturating_sub(self.output.offset) {
-            return Err(self.mismatch("more bytes than announced"));
+            return Err(self.mismatch_error("more bytes than announced"));
         }
         self.output.append(bytes)
     }
@@ -199,7 +199,7 @@ impl<F: Fs> Receiver<F> {
     /// # Errors
     /// [`SnapshotError::Damaged`], [`SnapshotError::Unreadable`], [`SnapshotError::Unsupported`].
     pub fn read_back(&mut self) -> Result<Option<&[u8]>, SnapshotError> {
-        self.check.follow(&self.output.temp, self.output.offset..self.id.length)
+        self.check.verify_next_chunk(&self.output.temp, self.output.offset..self.id.length)
     }
 
     /// The encoded configuration in the header, once [`Receiver::read_back`] has returned content. Empty if there is none.
@@ -210,7 +210,7 @@ impl<F: Fs> Receiver<F> {
 
     /// Restarts [`Receiver::read_back`] at the first chunk.
     pub fn rewind(&mut self) {
-        self.check = read::Check::new(&self.output.path);
+        self.check = read::Verifier::new(&self.output.path);
     }
 
     /// Reads back the remaining chunks, verifies the file against the announced id, and publishes it as [`Writer::publish`] does.
@@ -220,21 +220,21 @@ impl<F: Fs> Receiver<F> {
     /// [`SnapshotError::Exists`] if a different intact snapshot of the same position exists; the others as for
     /// [`Writer::publish`].
     pub fn publish(mut self) -> Result<Header, SnapshotError> {
-        self.output.usable()?;
+        self.output.check_usable()?;
         if self.output.offset != self.id.length {
-            return Err(self.mismatch("fewer bytes than announced"));
+            return Err(self.mismatch_error("fewer bytes than announced"));
         }
         let found = self.check.finish(&self.output.temp)?;
         if found.id != self.id {
-            return Err(self.mismatch("another position or digest"));
+            return Err(self.mismatch_error("another position or digest"));
         }
         self.output.has_roster = !found.roster.is_empty();
         let path = self.output.path.clone();
-        let standing = self.output.publish(self.id)?;
-        if standing == self.id { Ok(found.header) } else { Err(SnapshotError::Exists { path }) }
+        let existing = self.output.publish(self.id)?;
+        if existing == self.id { Ok(found.header) } else { Err(SnapshotError::Exists { path }) }
     }
 
-    fn mismatch(&self, what: &'static str) -> SnapshotError {
+    fn mismatch_error(&self, what: &'static str) -> SnapshotError {
         SnapshotError::Mismatch { path: self.output.path.clone(), what }
     }
 }
@@ -249,7 +249,7 @@ struct Output<F: Fs> {
     path: PathBuf,
     temp: F::Temp,
     offset: u64,
-    /// Bytes before this offset are synced. It lags `offset` by at most [`APART`], plus one write.
+    /// Bytes before this offset are synced. It lags `offset` by at most [`SYNC_INTERVAL_BYTES`], plus one write.
     synced: u64,
     /// The file has format version 2, so NODE must be upgraded before it is published.
     has_roster: bool,
@@ -259,23 +259,23 @@ struct Output<F: Fs> {
 impl<F: Fs> Output<F> {
     fn create(fs: F, dir: &Path, position: Position) -> Result<Self, SnapshotError> {
         let path = dir.join(file_name(position));
-        let temp = fs.temp(dir).map_err(|error| SnapshotError::io(MAKE, &path, error))?;
+        let temp = fs.temp(dir).map_err(|error| SnapshotError::io(CREATE_TEMP, &path, error))?;
         let dir = dir.to_path_buf();
         Ok(Self { fs, dir, guard: None, path, temp, offset: 0, synced: 0, has_roster: false, failed: false })
     }
 
-    fn usable(&self) -> Result<(), SnapshotError> {
+    fn check_usable(&self) -> Result<(), SnapshotError> {
         if self.failed { Err(SnapshotError::Failed { path: self.path.clone() }) } else { Ok(()) }
     }
 
     fn append(&mut self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        self.usable()?;
+        self.check_usable()?;
         // Cleared only on full success: a failed write may leave bytes after `offset`.
         self.failed = true;
         write_all_at(&self.temp, bytes, self.offset)
             .map_err(|error| SnapshotError::io("write", &self.path, error))?;
         self.offset += bytes.len() as u64;
-        if self.offset - self.synced >= APART {
+        if self.offset - self.synced >= SYNC_INTERVAL_BYTES {
             self.sync()?;
         }
         self.failed = false;
@@ -294,11 +294,15 @@ impl<F: Fs> Output<F> {
         self.sync()?;
         // If the directory was replaced, its files must be neither overwritten nor adopted.
         if let Some(guard) = &self.guard {
-            let recognized = if self.has_roster { guard.raise() } else { guard.recognize() };
-            recognized.map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io { op, path, source })?;
+            let recognized = if self.has_roster { guard.raise() } else { guard.check_same_directory() };
+            recognized.map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io {
+                op,
+                path,
+                source,
+            })?;
         }
-        let standing = match self.standing()? {
-            Some(standing) => standing,
+        let existing = match self.existing_snapshot()? {
+            Some(existing) => existing,
             None => {
                 self.fs
                     .persist(self.temp, &self.path)
@@ -311,11 +315,11 @@ impl<F: Fs> Output<F> {
             path: self.dir.clone(),
             source,
         })?;
-        Ok(standing)
+        Ok(existing)
     }
 
     /// The id of an intact snapshot that already has the final name. A damaged one may be replaced.
-    fn standing(&self) -> Result<Option<SnapshotId>, SnapshotError> {
+    fn existing_snapshot(&self) -> Result<Option<SnapshotId>, SnapshotError> {
         match read::verify_file(&self.fs, &self.path) {
             Ok((id, _)) => Ok(Some(id)),
             Err(SnapshotError::Missing { .. } | SnapshotError::Damaged { .. }) => Ok(None),

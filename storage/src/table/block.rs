@@ -25,13 +25,13 @@ const FILTER_PROBES: u32 = 7;
 
 /// Where a block or a long value lies, and its checksum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Handle {
+pub(super) struct BlockHandle {
     pub(super) offset: u64,
     pub(super) length: u32,
     pub(super) crc: u32,
 }
 
-impl Handle {
+impl BlockHandle {
     pub(super) fn put(&self, out: &mut Vec<u8>) {
         put_varint(out, self.offset);
         put_varint(out, self.length.into());
@@ -77,7 +77,7 @@ pub(super) fn take_varint(bytes: &mut &[u8]) -> Option<u64> {
 pub(super) enum Value {
     /// These bytes of the block.
     Inline(Range<usize>),
-    Apart(Handle),
+    OutOfLine(BlockHandle),
 }
 
 /// A block whose checksum was verified. Its methods return `None` if the bytes are malformed all the same.
@@ -135,8 +135,8 @@ impl Block {
     }
 
     /// The handle in an entry of an index block. A child lies before its parent.
-    pub(super) fn child(&self, entry: usize) -> Option<Handle> {
-        Handle::take(&mut &self.bytes[self.entry(entry)?.1]).filter(|child| child.end() <= self.offset)
+    pub(super) fn child(&self, entry: usize) -> Option<BlockHandle> {
+        BlockHandle::take(&mut &self.bytes[self.entry(entry)?.1]).filter(|child| child.end() <= self.offset)
     }
 
     /// Decodes a payload of a data block: the version and the value.
@@ -146,7 +146,7 @@ impl Block {
         let version = take_varint(&mut rest)?;
         let value = match rest.split_off_first()? {
             0 => Value::Inline(payload.end - rest.len()..payload.end),
-            1 => Value::Apart(Handle::take(&mut rest).filter(|value| value.end() <= self.offset)?),
+            1 => Value::OutOfLine(BlockHandle::take(&mut rest).filter(|value| value.end() <= self.offset)?),
             _ => return None,
         };
         Some((version, value))
@@ -155,7 +155,7 @@ impl Block {
     /// Whether a key with this hash may lie below an index block of the lowest level.
     pub(super) fn may_hold(&self, hash: u32) -> Option<bool> {
         let filter = self.bytes.get(self.start(self.count)?..self.offsets).filter(|it| !it.is_empty())?;
-        Some(probes(hash, filter.len()).all(|(byte, bit)| filter[byte] & bit != 0))
+        Some(filter_probes(hash, filter.len()).all(|(byte, bit)| filter[byte] & bit != 0))
     }
 }
 
@@ -165,7 +165,7 @@ pub(super) fn hash(key: &[u8]) -> u32 {
 }
 
 /// The bytes and bits that stand for a key in a filter of this length.
-fn probes(hash: u32, length: usize) -> impl Iterator<Item = (usize, u8)> {
+fn filter_probes(hash: u32, length: usize) -> impl Iterator<Item = (usize, u8)> {
     let mixed = (u64::from(hash) + 1).wrapping_mul(0x9E37_79B9_7F4A_7C15);
     let mixed = (mixed ^ mixed >> 32).wrapping_mul(0xBF58_476D_1CE4_E5B9);
     let (first, step) = ((mixed >> 32) as u32, mixed as u32);
@@ -215,7 +215,7 @@ impl BlockBuilder {
         out.extend_from_slice(&self.entries);
         let filter = out.len();
         out.resize(filter + extra, 0);
-        for (byte, bit) in hashes.iter().flat_map(|hash| probes(*hash, extra)) {
+        for (byte, bit) in hashes.iter().flat_map(|hash| filter_probes(*hash, extra)) {
             out[filter + byte] |= bit;
         }
         let count = self.offsets.len() as u32;

@@ -10,7 +10,7 @@ use bytes::Bytes;
 /// The most spare buffers. An eviction and the next read follow each other closely.
 const SPARES_MAX: usize = 64;
 /// Buffers are a multiple of this long, so that similar blocks fit into each other's.
-const GRAIN: usize = 256;
+const SIZE_STEP: usize = 256;
 /// The most bytes of all spares.
 const SPARE_BYTES_MAX: usize = 4 << 20;
 
@@ -32,14 +32,14 @@ impl Buffers {
         let fitting = spares.iter().rposition(|spare| (length..=memory_of(length)).contains(&spare.len()));
         let spare = fitting.map(|at| spares.remove(at));
         drop(spares);
-        let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(GRAIN)]);
+        let bytes = spare.unwrap_or_else(|| vec![0; length.next_multiple_of(SIZE_STEP)]);
         Buffer { bytes, length, spares: self.clone() }
     }
 }
 
 /// The most memory of a buffer for this many bytes.
 pub(super) fn memory_of(length: usize) -> usize {
-    length + GRAIN.max(length / 16)
+    length + SIZE_STEP.max(length / 16)
 }
 
 impl AsRef<[u8]> for Buffer {

@@ -24,7 +24,7 @@ const HOT_SHARE: f64 = 0.7;
 
 /// A table's number in this cache, and an offset in it.
 type Key = (u64, u64);
-type Blocks = Cache<Key, Bytes, ByLength, BuildHasherDefault<KeyHasher>>;
+type Blocks = Cache<Key, Bytes, LengthWeighter, BuildHasherDefault<KeyHasher>>;
 
 /// What a handle points to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -63,7 +63,7 @@ impl BlockCache {
     pub fn resize(&self, capacity: u64) {
         if self.0.capacity.swap(capacity, Ordering::Relaxed) != capacity {
             let blocks = self.0.blocks.get().into_iter().flatten().flatten();
-            blocks.zip(shares(capacity)).for_each(|(blocks, share)| blocks.set_capacity(share));
+            blocks.zip(capacity_shares(capacity)).for_each(|(blocks, share)| blocks.set_capacity(share));
         }
     }
 
@@ -101,7 +101,7 @@ impl BlockCache {
             return;
         }
         let create = || {
-            let [index, data] = shares(self.0.capacity.load(Ordering::Relaxed)).map(blocks);
+            let [index, data] = capacity_shares(self.0.capacity.load(Ordering::Relaxed)).map(blocks);
             Some([index?, data?])
         };
         if let Some(blocks) = self.0.blocks.get_or_init(create) {
@@ -117,7 +117,7 @@ impl std::fmt::Debug for BlockCache {
 }
 
 /// The bytes for each [`Kind`].
-fn shares(capacity: u64) -> [u64; 2] {
+fn capacity_shares(capacity: u64) -> [u64; 2] {
     [capacity / 4 * 3, capacity / 4]
 }
 
@@ -131,16 +131,16 @@ fn blocks(capacity: u64) -> Option<Blocks> {
         .hot_allocation(HOT_SHARE);
     Some(Cache::with_options(
         options.build().ok()?,
-        ByLength,
+        LengthWeighter,
         Default::default(),
         DefaultLifecycle::default(),
     ))
 }
 
 #[derive(Clone)]
-struct ByLength;
+struct LengthWeighter;
 
-impl Weighter<Key, Bytes> for ByLength {
+impl Weighter<Key, Bytes> for LengthWeighter {
     fn weight(&self, _: &Key, bytes: &Bytes) -> u64 {
         memory_of(bytes.len()) as u64 + ENTRY_BYTES
     }

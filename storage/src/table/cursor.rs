@@ -5,7 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::block::{Block, Handle, Value};
+use super::block::{Block, BlockHandle, Value};
 use super::cache::Kind;
 use super::read::Table;
 use super::{Access, BLOCK_BYTES, Part, Record, TableError};
@@ -128,7 +128,7 @@ impl Cursor {
         self.read_value()?;
         let value = match &self.value {
             Value::Inline(range) => &self.data.bytes[range.clone()],
-            Value::Apart(_) => self.apart.as_deref().unwrap_or_default(),
+            Value::OutOfLine(_) => self.apart.as_deref().unwrap_or_default(),
         };
         Ok(Record { part: self.part, key: &self.data.bytes[self.key.clone()], value, version: self.version })
     }
@@ -142,7 +142,7 @@ impl Cursor {
         self.read_value()?;
         let value = match &self.value {
             Value::Inline(range) => self.data.bytes.slice(range.clone()),
-            Value::Apart(_) => self.apart.clone().unwrap_or_default(),
+            Value::OutOfLine(_) => self.apart.clone().unwrap_or_default(),
         };
         Ok((self.data.bytes.slice(self.key.clone()), value))
     }
@@ -154,9 +154,9 @@ impl Cursor {
     #[inline]
     pub fn step(&mut self) -> Result<(), TableError> {
         self.read_first()?;
-        match self.following(&self.data, self.at) {
+        match self.next_entry(&self.data, self.at) {
             _ if self.state == State::Ended => Ok(()),
-            Some(at) => self.enter(at),
+            Some(at) => self.move_to_entry(at),
             None => self.next_block(),
         }
     }
@@ -176,13 +176,13 @@ impl Cursor {
         if self.state == State::AtRecord
             && let Some(at) = self.entry_for(key)?
         {
-            return self.enter(at);
+            return self.move_to_entry(at);
         }
         self.reads = 0;
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), Some(key))?;
         match self.entry_for(key)? {
-            Some(at) => self.enter(at),
+            Some(at) => self.move_to_entry(at),
             None => self.next_block(),
         }
     }
@@ -197,18 +197,18 @@ impl Cursor {
                 self.data.partition_point(|other| other <= key).map(|at| at.checked_sub(1))
             }
         };
-        self.table.well_formed(&self.data, found)
+        self.table.require_well_formed(&self.data, found)
     }
 
     #[inline]
-    fn following(&self, block: &Block, at: usize) -> Option<usize> {
+    fn next_entry(&self, block: &Block, at: usize) -> Option<usize> {
         match self.direction {
             Direction::Ascending => Some(at + 1).filter(|next| *next < block.count),
             Direction::Descending => at.checked_sub(1),
         }
     }
 
-    fn first_of(&self, block: &Block) -> usize {
+    fn first_entry_of(&self, block: &Block) -> usize {
         if self.direction == Direction::Ascending { 0 } else { block.count - 1 }
     }
 
@@ -219,7 +219,7 @@ impl Cursor {
         }
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), None)?;
-        self.enter(self.first_of(&self.data))?;
+        self.move_to_entry(self.first_entry_of(&self.data))?;
         match self.key() == self.ends().map(|(first, _)| first) {
             true => Ok(()),
             false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
@@ -229,16 +229,16 @@ impl Cursor {
     #[inline]
     fn read_value(&mut self) -> Result<(), TableError> {
         self.read_first()?;
-        if let (Value::Apart(handle), None) = (&self.value, &self.apart) {
+        if let (Value::OutOfLine(handle), None) = (&self.value, &self.apart) {
             self.apart = Some(self.fetch(Kind::Data, *handle)?);
         }
         Ok(())
     }
 
     #[inline]
-    fn enter(&mut self, at: usize) -> Result<(), TableError> {
+    fn move_to_entry(&mut self, at: usize) -> Result<(), TableError> {
         let entry = self.data.entry(at).and_then(|(key, payload)| Some((key, self.data.record(payload)?)));
-        (self.key, (self.version, self.value)) = self.table.well_formed(&self.data, entry)?;
+        (self.key, (self.version, self.value)) = self.table.require_well_formed(&self.data, entry)?;
         (self.state, self.at, self.apart) = (State::AtRecord, at, None);
         Ok(())
     }
@@ -247,7 +247,7 @@ impl Cursor {
         self.state = State::Ended;
         let before = self.data.offset;
         while let Some((index, at)) = self.path.pop() {
-            if let Some(next) = self.following(&index, at) {
+            if let Some(next) = self.next_entry(&index, at) {
                 self.descend_through(index, next, None)?;
                 // Blocks lie in key order, so no file can lead a cursor through one of them twice.
                 if self.data.offset == before
@@ -255,7 +255,7 @@ impl Cursor {
                 {
                     return Err(self.table.damaged(self.data.offset, "the blocks are out of order"));
                 }
-                return self.enter(self.first_of(&self.data));
+                return self.move_to_entry(self.first_entry_of(&self.data));
             }
         }
         Ok(())
@@ -264,14 +264,14 @@ impl Cursor {
     /// Goes from an index block down to the data block that would hold `key`, or to its first one.
     fn descend(&mut self, index: Block, key: Option<&[u8]>) -> Result<(), TableError> {
         let at = match key {
-            Some(key) => self.table.well_formed(&index, index.child_for(key))?,
-            None => self.first_of(&index),
+            Some(key) => self.table.require_well_formed(&index, index.child_for(key))?,
+            None => self.first_entry_of(&index),
         };
         self.descend_through(index, at, key)
     }
 
     fn descend_through(&mut self, index: Block, at: usize, key: Option<&[u8]>) -> Result<(), TableError> {
-        let handle = self.table.well_formed(&index, index.child(at))?;
+        let handle = self.table.require_well_formed(&index, index.child(at))?;
         self.path.push((index, at));
         let is_index = self.table.part(self.part).is_some_and(|part| self.path.len() < part.levels);
         let bytes = self.fetch(if is_index { Kind::Index } else { Kind::Data }, handle)?;
@@ -283,7 +283,7 @@ impl Cursor {
         Ok(())
     }
 
-    fn fetch(&mut self, kind: Kind, handle: Handle) -> Result<Bytes, TableError> {
+    fn fetch(&mut self, kind: Kind, handle: BlockHandle) -> Result<Bytes, TableError> {
         self.reads = self.reads.saturating_add((kind == Kind::Data).into());
         match (self.access, kind) {
             _ if self.reads <= CACHED_READS => self.table.load(kind, handle, self.access),
@@ -297,7 +297,7 @@ impl Cursor {
     }
 
     /// The checked bytes of a handle from the window, which is moved there if necessary.
-    fn read_ahead(&mut self, handle: Handle) -> Option<Bytes> {
+    fn read_ahead(&mut self, handle: BlockHandle) -> Option<Bytes> {
         let (window, start) = &mut self.window;
         if handle.offset < *start || handle.end() > *start + window.len() as u64 {
             let length = (self.reads as usize).saturating_mul(2 * BLOCK_BYTES).min(READ_AHEAD_MAX) as u64;

@@ -20,7 +20,7 @@ use super::read::Table;
 use super::write::Writer;
 use crate::fs::{File, Fs};
 use crate::node_file::Format;
-use crate::segment::IoFailed;
+use crate::segment::IoFailure;
 use crate::snapshot::{OPEN, READ, SnapshotError};
 use crate::types::DiskId;
 use crate::wal::DirGuard;
@@ -190,7 +190,7 @@ impl<F: Fs> TableDir<F> {
             return Ok(());
         }
         if let Some(guard) = &self.guard {
-            guard.recognize().map_err(|IoFailed { op, path, source, .. }| SnapshotError::Io {
+            guard.check_same_directory().map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io {
                 op,
                 path,
                 source,

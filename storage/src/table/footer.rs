@@ -13,7 +13,7 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::block::{Handle, put_varint, take_varint};
+use super::block::{BlockHandle, put_varint, take_varint};
 use super::name::TableName;
 use crate::fs::File;
 use crate::media;
@@ -45,7 +45,7 @@ pub(super) struct PartFooter {
     pub(super) bytes: u64,
     /// Levels of index blocks, at least 1.
     pub(super) levels: usize,
-    pub(super) root: Handle,
+    pub(super) root: BlockHandle,
     pub(super) first_key: Bytes,
     pub(super) last_key: Bytes,
 }
@@ -125,7 +125,7 @@ impl Footer {
 impl PartFooter {
     /// `end` is where the blocks end.
     fn take(records: u64, rest: &mut &[u8], end: u64) -> Option<Self> {
-        let (bytes, levels, root) = (take_varint(rest)?, take_varint(rest)?, Handle::take(rest)?);
+        let (bytes, levels, root) = (take_varint(rest)?, take_varint(rest)?, BlockHandle::take(rest)?);
         let mut key = || {
             let length = usize::try_from(take_varint(rest)?).ok()?;
             rest.split_off(..length).map(Bytes::copy_from_slice)

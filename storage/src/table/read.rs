@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use super::block::{self, Block, Handle, Value};
+use super::block::{self, Block, BlockHandle, Value};
 use super::cache::{BlockCache, Kind};
 use super::cursor::{Cursor, Direction};
 use super::directory::DiskUse;
@@ -56,7 +56,7 @@ impl Found {
     pub fn value_length(&self) -> usize {
         match &self.value {
             Value::Inline(range) => range.len(),
-            Value::Apart(handle) => handle.length as usize,
+            Value::OutOfLine(handle) => handle.length as usize,
         }
     }
 }
@@ -160,27 +160,28 @@ impl Table {
     pub fn get(&self, part: Part, key: &[u8], access: Access) -> Result<Option<Found>, TableError> {
         let in_range = |part: &&PartFooter| *part.first_key <= *key && *key <= *part.last_key;
         let Some(footer) = self.part(part).filter(in_range) else { return Ok(None) };
-        let child =
-            |index: &Block| self.well_formed(index, index.child_for(key).and_then(|at| index.child(at)));
+        let child = |index: &Block| {
+            self.require_well_formed(index, index.child_for(key).and_then(|at| index.child(at)))
+        };
         let mut below = None;
         for _ in 1..footer.levels {
             below =
                 Some(self.block(Kind::Index, child(below.as_ref().unwrap_or(self.root(part)))?, access)?);
         }
         let index = below.as_ref().unwrap_or(self.root(part));
-        if !self.well_formed(index, index.may_hold(block::hash(key)))? {
+        if !self.require_well_formed(index, index.may_hold(block::hash(key)))? {
             return Ok(None);
         }
         let data = self.block(Kind::Data, child(index)?, access)?;
-        let at = self.well_formed(&data, data.partition_point(|other| other < key))?;
+        let at = self.require_well_formed(&data, data.partition_point(|other| other < key))?;
         if at == data.count {
             return Ok(None);
         }
-        let (found, payload) = self.well_formed(&data, data.entry(at))?;
+        let (found, payload) = self.require_well_formed(&data, data.entry(at))?;
         if data.bytes[found] != *key {
             return Ok(None);
         }
-        let (version, value) = self.well_formed(&data, data.record(payload))?;
+        let (version, value) = self.require_well_formed(&data, data.record(payload))?;
         Ok(Some(Found { version, block: data.bytes, value }))
     }
 
@@ -191,7 +192,7 @@ impl Table {
     pub fn value(&self, found: &Found, access: Access) -> Result<Bytes, TableError> {
         match &found.value {
             Value::Inline(range) => Ok(Bytes::copy_from_slice(&found.block[range.clone()])),
-            Value::Apart(handle) => self.load(Kind::Data, *handle, access),
+            Value::OutOfLine(handle) => self.load(Kind::Data, *handle, access),
         }
     }
 
@@ -251,16 +252,16 @@ impl Table {
         &self.0.roots[part as usize]
     }
 
-    fn block(&self, kind: Kind, handle: Handle, access: Access) -> Result<Block, TableError> {
+    fn block(&self, kind: Kind, handle: BlockHandle, access: Access) -> Result<Block, TableError> {
         self.block_of(self.load(kind, handle, access)?, handle)
     }
 
-    pub(super) fn block_of(&self, bytes: Bytes, handle: Handle) -> Result<Block, TableError> {
+    pub(super) fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, TableError> {
         self.0.block_of(bytes, handle)
     }
 
     /// The bytes of a handle, through the cache.
-    pub(super) fn load(&self, kind: Kind, handle: Handle, access: Access) -> Result<Bytes, TableError> {
+    pub(super) fn load(&self, kind: Kind, handle: BlockHandle, access: Access) -> Result<Bytes, TableError> {
         match (self.0.cache.get(kind, (self.0.number, handle.offset)), access) {
             (Some(bytes), _) => Ok(bytes),
             (None, Access::Cached) => Err(TableError::NotCached),
@@ -273,7 +274,7 @@ impl Table {
     }
 
     /// The bytes of a handle, from the file.
-    pub(super) fn read(&self, handle: Handle) -> Result<Bytes, TableError> {
+    pub(super) fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         self.0.read(handle)
     }
 
@@ -287,7 +288,7 @@ impl Table {
     }
 
     /// Reads again what the open has read outside of blocks.
-    pub(super) fn check_ends(&self) -> Result<(), TableError> {
+    pub(super) fn check_header_and_footer(&self) -> Result<(), TableError> {
         let Shared { file, path, length, .. } = &*self.0;
         match file.len().map_err(|error| SnapshotError::io(READ, path, error))? {
             found if found == *length => Ok(Footer::read(&**file, path, found).map(drop)?),
@@ -297,7 +298,7 @@ impl Table {
 
     /// What was decoded from `block`.
     #[inline]
-    pub(super) fn well_formed<T>(&self, block: &Block, decoded: Option<T>) -> Result<T, TableError> {
+    pub(super) fn require_well_formed<T>(&self, block: &Block, decoded: Option<T>) -> Result<T, TableError> {
         decoded.ok_or_else(|| self.damaged(block.offset, MALFORMED))
     }
 
@@ -310,7 +311,7 @@ impl Table {
 const MALFORMED: &str = "a block is malformed";
 
 impl Shared {
-    fn read(&self, handle: Handle) -> Result<Bytes, TableError> {
+    fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         let mut bytes = self.cache.buffer(handle.length as usize);
         media::read(&*self.file, bytes.as_mut(), handle.offset)
             .map_err(|failure| SnapshotError::read(&self.path, handle.offset, failure))?;
@@ -321,7 +322,7 @@ impl Shared {
         Ok(bytes.into())
     }
 
-    fn block_of(&self, bytes: Bytes, handle: Handle) -> Result<Block, TableError> {
+    fn block_of(&self, bytes: Bytes, handle: BlockHandle) -> Result<Block, TableError> {
         let malformed = || SnapshotError::damaged(&self.path, handle.offset, MALFORMED).into();
         Block::new(bytes, handle.offset).ok_or_else(malformed)
     }

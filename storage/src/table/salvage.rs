@@ -34,11 +34,11 @@ pub struct Remnants {
     /// The number of index levels.
     levels: usize,
     /// The blocks from the root down.
-    path: Vec<Open>,
+    path: Vec<OpenBlock>,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenBlock {
     block: Block,
     /// The entry that comes next.
     next: usize,
@@ -55,7 +55,7 @@ pub fn successor(key: &[u8]) -> Bytes {
 impl Table {
     /// See [`Remnants`].
     pub fn remnants(&self, part: Part) -> Remnants {
-        let root = self.key_range(part).map(|(first, last)| Open {
+        let root = self.key_range(part).map(|(first, last)| OpenBlock {
             block: self.root(part).clone(),
             next: 0,
             from: first.clone(),
@@ -77,13 +77,13 @@ impl Remnants {
                 continue;
             }
             open.next += 1;
-            let entry = |at| table.well_formed(block, block.entry(at));
+            let entry = |at| table.require_well_formed(block, block.entry(at));
             let (key, payload) = entry(at).map(|(key, payload)| (block.bytes.slice(key), payload))?;
             if !is_index {
-                let (version, value) = table.well_formed(block, block.record(payload))?;
+                let (version, value) = table.require_well_formed(block, block.record(payload))?;
                 let value = match value {
                     Value::Inline(range) => Some(block.bytes.slice(range)),
-                    Value::Apart(handle) => intact(table.read(handle))?,
+                    Value::OutOfLine(handle) => none_if_damaged(table.read(handle))?,
                 };
                 return Ok(Some(match value {
                     Some(value) => Remnant::Record { key, value, version },
@@ -93,9 +93,9 @@ impl Remnants {
             let from = key.max(open.from.clone());
             let below =
                 if at + 1 < block.count { block.bytes.slice(entry(at + 1)?.0) } else { open.below.clone() };
-            let child = table.well_formed(block, block.child(at))?;
-            match intact(table.read(child).and_then(|bytes| table.block_of(bytes, child)))? {
-                Some(block) => self.path.push(Open { block, next: 0, from, below }),
+            let child = table.require_well_formed(block, block.child(at))?;
+            match none_if_damaged(table.read(child).and_then(|bytes| table.block_of(bytes, child)))? {
+                Some(block) => self.path.push(OpenBlock { block, next: 0, from, below }),
                 None => return Ok(Some(Remnant::Lost { from, below })),
             }
         }
@@ -103,7 +103,7 @@ impl Remnants {
 }
 
 /// `None` for damage.
-fn intact<T>(read: Result<T, TableError>) -> Result<Option<T>, TableError> {
+fn none_if_damaged<T>(read: Result<T, TableError>) -> Result<Option<T>, TableError> {
     match read {
         Err(error) if error.is_damage() => Ok(None),
         read => read.map(Some),

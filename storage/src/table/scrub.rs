@@ -7,7 +7,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 
-use super::block::{Handle, Value};
+use super::block::{BlockHandle, Value};
 use super::read::Table;
 use super::{Part, TableError};
 
@@ -31,7 +31,7 @@ impl Table {
         if !self.read_unchecked(&mut window, range.start) {
             window.clear();
         }
-        self.check_ends()?;
+        self.check_header_and_footer()?;
         let step = Step { table: self, range, window: window.into() };
         let mut parts = [Part::Pairs, Part::Tombstones].into_iter().filter_map(|part| self.part(part));
         parts.try_for_each(|part| step.descend(part.root, part.levels, 0))
@@ -40,19 +40,20 @@ impl Table {
 
 impl Step<'_> {
     /// Checks a block with `levels` of blocks below it, none of which begins before `start`.
-    fn descend(&self, handle: Handle, levels: usize, mut start: u64) -> Result<(), TableError> {
+    fn descend(&self, handle: BlockHandle, levels: usize, mut start: u64) -> Result<(), TableError> {
         let (table, range) = (self.table, &self.range);
         let block = table.block_of(self.read(handle)?, handle)?;
         for at in 0..block.count {
             if levels == 0 {
                 let record = block.entry(at).and_then(|(_, payload)| block.record(payload));
-                if let (_, Value::Apart(value)) = table.well_formed(&block, record)?
+                if let (_, Value::OutOfLine(value)) = table.require_well_formed(&block, record)?
                     && range.contains(&value.offset)
                 {
                     self.read(value)?;
                 }
             } else if start < range.end {
-                let child = table.well_formed(&block, block.child(at).filter(|it| it.offset >= start))?;
+                let child =
+                    table.require_well_formed(&block, block.child(at).filter(|it| it.offset >= start))?;
                 if child.end() > range.start {
                     self.descend(child, levels - 1, start)?;
                 }
@@ -63,7 +64,7 @@ impl Step<'_> {
     }
 
     /// Only a read of the block alone tells whether it is the block that is damaged.
-    fn read(&self, handle: Handle) -> Result<Bytes, TableError> {
+    fn read(&self, handle: BlockHandle) -> Result<Bytes, TableError> {
         let in_window = || {
             let start = usize::try_from(handle.offset.checked_sub(self.range.start)?).ok()?;
             let bytes = self.window.get(start..)?.get(..handle.length as usize)?;

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 
 use bytes::Bytes;
 
-use super::block::{self, BlockBuilder, Handle, put_varint};
+use super::block::{self, BlockBuilder, BlockHandle, put_varint};
 use super::directory::{DiskUse, TableDir};
 use super::footer::{Footer, MAGIC, PartFooter};
 use super::name::TableName;
@@ -168,7 +168,7 @@ impl PartBuilder {
         }
     }
 
-    fn write_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut Output<F>) -> Handle {
+    fn write_block<F: Fs>(&mut self, level: usize, padding: usize, output: &mut Output<F>) -> BlockHandle {
         let hashes = if level == 1 { std::mem::take(&mut self.hashes) } else { Vec::new() };
         let extra = padding + block::filter_bytes(hashes.len());
         output.append(|out| self.levels[level].finish(extra, &hashes, out))
@@ -199,20 +199,20 @@ impl<F: Fs> Output<F> {
         if room < self.block_bytes / 4 { room + self.block_bytes } else { room }
     }
 
-    fn append(&mut self, put: impl FnOnce(&mut Vec<u8>)) -> Handle {
+    fn append(&mut self, put: impl FnOnce(&mut Vec<u8>)) -> BlockHandle {
         let (offset, start) = (self.offset(), self.buffer.len());
         put(&mut self.buffer);
         let bytes = &self.buffer[start..];
-        Handle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
+        BlockHandle { offset, length: bytes.len() as u32, crc: crc32fast::hash(bytes) }
     }
 
     /// A long value goes past the buffer, which would otherwise stay as long.
-    fn append_value(&mut self, value: &[u8]) -> Result<Handle, SnapshotError> {
+    fn append_value(&mut self, value: &[u8]) -> Result<BlockHandle, SnapshotError> {
         if value.len() < BUFFER_BYTES / 4 {
             return Ok(self.append(|out| out.extend_from_slice(value)));
         }
         let handle =
-            Handle { offset: self.offset(), length: value.len() as u32, crc: crc32fast::hash(value) };
+            BlockHandle { offset: self.offset(), length: value.len() as u32, crc: crc32fast::hash(value) };
         self.write(value).map(|()| handle)
     }
 

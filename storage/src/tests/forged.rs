@@ -3,7 +3,7 @@
 use super::*;
 use crate::lsn::Lsn;
 use crate::node_file::NodeFile;
-use crate::record::{self, Open, Record, Seed};
+use crate::record::{self, ChecksumSeed, Open, Record};
 use crate::segment::{HEADER_LEN, Header};
 use crate::types::DiskId;
 
@@ -35,7 +35,7 @@ impl Forged {
 
     fn frame(mut self, record: &Record<'_>, durable: Lsn) -> Self {
         let offset = self.bytes.len() as u64;
-        record::encode(record, durable, &Seed::new(&self.header), offset, &mut self.bytes);
+        record::encode(record, durable, &ChecksumSeed::new(&self.header), offset, &mut self.bytes);
         self
     }
 
@@ -280,7 +280,7 @@ fn a_sealed_segment_gives_nothing_under_another_number() {
         let mut table = crate::sealed::Table::default();
         table.push(index.0..=index.0, offset);
         let file = Arc::new(Bytes::from(bytes.clone()));
-        SealedSegment::new(segment(1), SegmentId(1), Seed::new(&header), table, file).entry(index)
+        SealedSegment::new(segment(1), SegmentId(1), ChecksumSeed::new(&header), table, file).entry(index)
     };
     assert_eq!(sealed(Index(1), first).unwrap().position, Position::new(1, 1));
     for astray in [sealed(Index(2), first), sealed(Index(1), voted)] {
@@ -408,7 +408,7 @@ fn an_intact_frame_that_is_never_written_is_of_a_later_format() {
         for (at, has_witness) in [(0, true), (record::OPEN_LEN, true), (record::OPEN_LEN, false)] {
             let (mut forged, at) = (Forged::first().then(&state(1, None)), (HEADER_LEN + at) as usize);
             forged.bytes[at + field] = value;
-            let crc = Seed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
+            let crc = ChecksumSeed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
             forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
             is_of_a_later_format(&directory(&[if has_witness { forged.synced() } else { forged }]));
         }

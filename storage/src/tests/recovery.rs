@@ -276,9 +276,9 @@ fn what_was_dropped_never_comes_back() {
 #[test]
 fn a_making_that_was_interrupted_starts_over() {
     let fs = ModelFs::new(1);
-    fs.keep_photos();
+    fs.record_states();
     drop(open_model(&fs).unwrap());
-    for (call, photo) in fs.take_photos() {
+    for (call, photo) in fs.take_recorded_states() {
         for after in photo.cuts(32, call).chain([photo.kill()]) {
             let log = open_model(&after).unwrap_or_else(|error| panic!("after call {call}: {error}"));
             assert_eq!(log.recovered.last, Position::ZERO);
@@ -441,12 +441,12 @@ fn the_first_kept_entry_is_announced_before_it_is_on_the_disk() {
     log.hard_state(1, None);
     log.entries(6, 1, 60);
     log.settle();
-    fs.keep_photos();
+    fs.record_states();
     log.entries(1, 1, 60);
     log.settle();
     drop(log);
     let mut versions = [0; 2];
-    for (call, photo) in fs.take_photos() {
+    for (call, photo) in fs.take_recorded_states() {
         for after in photo.cuts(8, call).chain([photo.kill()]) {
             let before = version(&after);
             versions[usize::from(before) - 1] += 1;
@@ -477,7 +477,7 @@ fn a_snapshot_with_a_roster_is_announced_before_it_has_its_name() {
     let version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
     let fs = ModelFs::new(1);
     let log = open_model(&fs).unwrap();
-    fs.keep_photos();
+    fs.record_states();
     let header = snapshot::Header {
         position: Position::new(9, 1),
         cluster: IDENTITY.cluster,
@@ -486,7 +486,7 @@ fn a_snapshot_with_a_roster_is_announced_before_it_has_its_name() {
     let writer = snapshot::Writer::with_roster(fs.clone(), Path::new(DIR), header, b"roster").unwrap();
     writer.guarded(log.wal.guard()).publish().unwrap();
     assert_eq!(version(&fs), 2);
-    for (call, photo) in fs.take_photos() {
+    for (call, photo) in fs.take_recorded_states() {
         for after in photo.cuts(8, call).chain([photo.kill()]) {
             let named = after.files().iter().any(|path| path.extension().is_some_and(|word| word == "snap"));
             assert!(!named || version(&after) == 2, "after call {call}");

@@ -3,7 +3,7 @@
 use super::*;
 use crate::model::{Cut, Op};
 use crate::os::OsFs;
-use crate::record::{self, Seed};
+use crate::record::{self, ChecksumSeed};
 use crate::segment::{Header, RECYCLED};
 use crate::{DumpLine, dump, salvage, verify};
 
@@ -148,7 +148,7 @@ fn kept_files_make_way_when_space_is_short() {
 fn no_two_ids_give_a_frame_header_the_same_checksum() {
     let crc = |id| {
         let header = Header { disk: Default::default(), id: SegmentId(id), salt: 7, capacity: SEGMENT };
-        Seed::new(&header).header_crc(4096, &[1; 36])
+        ChecksumSeed::new(&header).header_crc(4096, &[1; 36])
     };
     let mut basis: Vec<u32> = Vec::new();
     for bit in 0..32 {
@@ -168,8 +168,11 @@ fn a_recycled_file_keeps_its_salt_and_has_no_frames() {
     let bytes = fs.peek(&segment(6)).unwrap();
     let new = Header::decode(&bytes[..4096]).unwrap();
     assert_eq!(new, Header { id: SegmentId(6), ..old });
-    assert!(bytes.ends_with(&RECYCLED) && record::highest_promise(&Seed::new(&old), &bytes, 4096).is_some());
-    assert_eq!(record::highest_promise(&Seed::new(&new), &bytes, 4096), None);
+    assert!(
+        bytes.ends_with(&RECYCLED)
+            && record::highest_durable_lsn(&ChecksumSeed::new(&old), &bytes, 4096).is_some()
+    );
+    assert_eq!(record::highest_durable_lsn(&ChecksumSeed::new(&new), &bytes, 4096), None);
 }
 
 #[test]

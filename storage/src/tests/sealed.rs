@@ -50,7 +50,7 @@ fn a_segment_does_not_give_what_it_does_not_hold_or_what_has_changed() {
     let header = crate::segment::Header::decode(&damaged[..4096]).unwrap();
     let mut table = crate::sealed::Table::default();
     table.push(7..=7, at as u64 - 40);
-    let seed = crate::record::Seed::new(&header);
+    let seed = crate::record::ChecksumSeed::new(&header);
     let segment = SealedSegment::new(segment(1), SegmentId(1), seed, table, Arc::new(Bytes::from(damaged)));
     match segment.entry(Index(7)) {
         Err(crate::ReadError::Damaged(damage)) => {
@@ -105,7 +105,7 @@ fn entries_in_a_row_take_few_reads_and_a_bad_sector_costs_its_own() {
     places.zip(1..).for_each(|((_, offset, ..), index)| table.push(index..=index, offset));
     let read = |bad| {
         let file = Arc::new(Worn { bytes: bytes.clone(), bad, reads: 0.into(), failed: 0.into() });
-        let seed = crate::record::Seed::new(&header);
+        let seed = crate::record::ChecksumSeed::new(&header);
         let sealed = SealedSegment::new(segment(1), SegmentId(1), seed, table.clone(), file.clone());
         let found: Vec<_> = sealed.entries(Index(1)..=all).map(Result::ok).collect();
         (found, file.reads.load(Ordering::Relaxed), file.failed.load(Ordering::Relaxed))

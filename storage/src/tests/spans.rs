@@ -44,7 +44,7 @@ fn a_span_has_its_number_of_earlier_indexes_in_the_second_byte() {
     let header = Header { disk: crate::types::DiskId([1; 16]), id: SegmentId(1), salt: 2, capacity: 8192 };
     let span = Record::Entry { position: Position::new(300, 2), earlier: 255, payload: b"p", payload_crc: 9 };
     let mut bytes = Vec::new();
-    record::encode(&span, crate::Lsn(0), &record::Seed::new(&header), 4096, &mut bytes);
+    record::encode(&span, crate::Lsn(0), &record::ChecksumSeed::new(&header), 4096, &mut bytes);
     assert_eq!(bytes[..18], [4, 255, 0, 0, 1, 0, 0, 0, 44, 1, 0, 0, 0, 0, 0, 0, 2, 0]);
 }
 

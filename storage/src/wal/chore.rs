@@ -9,13 +9,13 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 
 use super::growth::capacity_within;
-use super::recycle::{Keep, Kept, Source, Used};
-use super::{Latch, NoSpace, Pace, Spare, Wal};
+use super::recycle::{KeepPlan, KeptSegment, SpareSource, UsedSegment};
+use super::{ChoreProgress, FailureLatch, NoSpace, Spare, Wal};
 use crate::error::{StoreError, is_no_space, lacks_descriptors};
 use crate::fs::Fs;
 use crate::lsn::{Lsn, SegmentId};
 use crate::node_file;
-use crate::segment::{self, Header, ID_END, IoFailed};
+use crate::segment::{self, Header, ID_END, IoFailure};
 use crate::snapshot;
 use crate::types::{DiskId, Position};
 
@@ -24,28 +24,28 @@ use crate::types::{DiskId, Position};
 #[doc(alias("SegmentMaintenance"))]
 #[must_use]
 pub struct Chore<F: Fs> {
-    work: Work<F>,
-    site: Site<F>,
+    work: ChoreWork<F>,
+    context: ChoreContext<F>,
 }
 
 /// The directory in which a chore works, and what the chore shares with the log.
-struct Site<F: Fs> {
+struct ChoreContext<F: Fs> {
     fs: F,
     dir: PathBuf,
     disk: DiskId,
-    latch: Latch,
-    pace: Arc<Pace>,
+    latch: FailureLatch,
+    progress: Arc<ChoreProgress>,
     /// Held while the chore runs, even when the log is dropped meanwhile.
     _lock: Arc<Mutex<F::Lock>>,
 }
 
-enum Work<F: Fs> {
+enum ChoreWork<F: Fs> {
     /// Create the segment `id`, replacing any file that an earlier run left under its name.
-    Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: Source<F> },
+    Spare { id: SegmentId, sizes: RangeInclusive<u64>, source: SpareSource<F> },
     /// Unlink or keep the segments before `start`, oldest first, and unlink the snapshot files below `base`.
-    Purge { start: SegmentId, base: Position, keep: Keep },
+    Purge { start: SegmentId, base: Position, keep: KeepPlan },
     /// Unlink segments that were kept for reuse.
-    Release(VecDeque<Kept<F>>),
+    Release(VecDeque<KeptSegment<F>>),
     /// Unlink a stale spare.
     Discard(SegmentId),
 }
@@ -77,7 +77,7 @@ enum Done<F: Fs> {
         start: SegmentId,
         /// No snapshot file below this position remains; `None` if the purge was interrupted.
         base: Option<Position>,
-        kept: Vec<Kept<F>>,
+        kept: Vec<KeptSegment<F>>,
     },
     Released,
     Discarded(SegmentId),
@@ -102,29 +102,29 @@ impl<F: Fs> ChoreDone<F> {
 impl<F: Fs> Wal<F> {
     /// The next chore to run, if any; `None` while another chore is outstanding.
     pub fn next_chore(&mut self) -> Option<Chore<F>> {
-        if self.chore_out.is_some() || self.chores_wait || self.latch.is_set() {
+        if self.running_chore.is_some() || self.chores_wait || self.latch.is_set() {
             return None;
         }
-        self.give_up_files();
-        let work = match self.pace.is_awaited() {
+        self.release_unneeded_files();
+        let work = match self.progress.is_awaited() {
             true => self.spare().or_else(|| self.purge()),
             false => self.purge().or_else(|| self.spare()),
         };
         let work = work.or_else(|| self.release()).or_else(|| self.discard())?;
-        self.chore_out = Some(match work {
-            Work::Spare { .. } => Kind::Creating,
-            Work::Purge { .. } | Work::Release(_) | Work::Discard(_) => Kind::Deleting,
+        self.running_chore = Some(match work {
+            ChoreWork::Spare { .. } => Kind::Creating,
+            ChoreWork::Purge { .. } | ChoreWork::Release(_) | ChoreWork::Discard(_) => Kind::Deleting,
         });
         let lock = Arc::clone(&self.lock);
-        let site = Site {
+        let context = ChoreContext {
             fs: self.fs.clone(),
             dir: self.dir.clone(),
             disk: self.disk,
             latch: self.latch.clone(),
-            pace: self.pace.clone(),
+            progress: self.progress.clone(),
             _lock: lock,
         };
-        Some(Chore { work, site })
+        Some(Chore { work, context })
     }
 
     /// Records a chore's outcome.
@@ -133,7 +133,7 @@ impl<F: Fs> Wal<F> {
     /// [`StoreError::Failed`] after a failure.
     pub fn chore_done(&mut self, done: ChoreDone<F>) -> Result<(), StoreError> {
         self.latch.check()?;
-        self.chore_out = None;
+        self.running_chore = None;
         match done.0 {
             Done::Spare { spare, free, recycled } => {
                 self.stale.retain(|&(id, _)| id != spare.header.id);
@@ -151,56 +151,56 @@ impl<F: Fs> Wal<F> {
             }
             Done::NotPurged => self.purge_waits = true,
             Done::PutOff => self.chores_wait = true,
-            Done::Released => self.made_room(),
+            Done::Released => self.on_space_freed(),
             Done::Discarded(gone) => self.stale.retain(|&(id, _)| id != gone),
             Done::Purged { start, base, kept } => {
                 self.live.retain(|segment| segment.id >= start);
                 self.swept = base.unwrap_or(self.swept);
                 self.pool.on_purged(start, kept);
-                self.made_room();
+                self.on_space_freed();
             }
         }
         Ok(())
     }
 
-    fn made_room(&mut self) {
+    fn on_space_freed(&mut self) {
         if self.no_space == NoSpace::Wait {
             sometimes!("a purge made room for a spare");
             self.no_space = NoSpace::Retry;
         }
     }
 
-    fn release(&mut self) -> Option<Work<F>> {
-        self.pool.surplus().map(Work::Release)
+    fn release(&mut self) -> Option<ChoreWork<F>> {
+        self.pool.take_surplus().map(ChoreWork::Release)
     }
 
-    fn spare(&mut self) -> Option<Work<F>> {
+    fn spare(&mut self) -> Option<ChoreWork<F>> {
         let id = self.active.header.id.plus(1 + self.spares.len() as u64);
         let wanted = self.spares.len() < self.options.spares && self.no_space != NoSpace::Wait && id < ID_END;
         (wanted && self.wants_spare()).then(|| {
             let sizes = self.next_capacity();
-            Work::Spare { id, source: self.pool.source(*sizes.end()), sizes }
+            ChoreWork::Spare { id, source: self.pool.source(*sizes.end()), sizes }
         })
     }
 
     /// Every open would read a stale spare that no new one replaces.
-    fn discard(&self) -> Option<Work<F>> {
+    fn discard(&self) -> Option<ChoreWork<F>> {
         let &(id, _) = self.stale.iter().max().filter(|_| !self.wants_spare() && !self.purge_waits)?;
-        Some(Work::Discard(id))
+        Some(ChoreWork::Discard(id))
     }
 
     /// A segment may be deleted once recovery would start after it: at the newest segment from which on the log has every entry
     /// above the snapshot, and whose OPEN is durable. Relying on an unsynced OPEN could leave a log without a start after a power
     /// cut.
-    fn purge(&self) -> Option<Work<F>> {
+    fn purge(&self) -> Option<ChoreWork<F>> {
         let start = self.purge_start(self.durable).filter(|_| !self.purge_waits)?;
-        Some(Work::Purge { start, base: self.settled.base(), keep: self.keep(start) })
+        Some(ChoreWork::Purge { start, base: self.settled.base(), keep: self.keep(start) })
     }
 
     /// The oldest segment to keep once all before `durable` is durable, if any file is obsolete then.
     pub(super) fn purge_start(&self, durable: Lsn) -> Option<SegmentId> {
         let base = self.settled.base();
-        let starts = |segment: &&super::Live| segment.before <= base.index && segment.open() < durable;
+        let starts = |segment: &&super::LiveSegment| segment.before <= base.index && segment.open() < durable;
         let start = self.live.iter().rev().find(starts)?.id;
         let wanted = self.live.front().is_some_and(|oldest| oldest.id < start) || self.swept != base;
         wanted.then_some(start)
@@ -213,22 +213,22 @@ impl<F: Fs> Chore<F> {
     /// # Errors
     /// [`StoreError::Io`], which also fails the log that issued the chore.
     pub fn run(self) -> Result<ChoreDone<F>, StoreError> {
-        self.site.run(self.work)
+        self.context.run(self.work)
     }
 }
 
-impl<F: Fs> Site<F> {
-    fn run(&self, work: Work<F>) -> Result<ChoreDone<F>, StoreError> {
+impl<F: Fs> ChoreContext<F> {
+    fn run(&self, work: ChoreWork<F>) -> Result<ChoreDone<F>, StoreError> {
         self.latch.check()?;
-        let done = node_file::still_of(&self.fs, &self.dir, self.disk).and_then(|_| match work {
-            Work::Spare { id, sizes, source } => self.spare(id, &sizes, source),
-            Work::Purge { start, base, keep } => self.purge(start, base, keep),
-            Work::Release(kept) => self.release(kept),
-            Work::Discard(id) => self.discard(id),
+        let done = node_file::read_if_same_disk(&self.fs, &self.dir, self.disk).and_then(|_| match work {
+            ChoreWork::Spare { id, sizes, source } => self.spare(id, &sizes, source),
+            ChoreWork::Purge { start, base, keep } => self.purge(start, base, keep),
+            ChoreWork::Release(kept) => self.release(kept),
+            ChoreWork::Discard(id) => self.discard(id),
         });
         match done {
-            Err(failed) if is_shortage(&failed) => {
-                let IoFailed { op, path, source, .. } = failed;
+            Err(failed) if is_transient_shortage(&failed) => {
+                let IoFailure { op, path, source, .. } = failed;
                 tracing::warn!(path = %path.display(), error = %source, "cannot {op} this path; retrying soon");
                 Ok(ChoreDone(Done::PutOff))
             }
@@ -243,12 +243,12 @@ impl<F: Fs> Site<F> {
         &self,
         id: SegmentId,
         sizes: &RangeInclusive<u64>,
-        source: Source<F>,
-    ) -> Result<Done<F>, IoFailed> {
+        source: SpareSource<F>,
+    ) -> Result<Done<F>, IoFailure> {
         match source {
-            Source::New => {}
-            Source::Replacing(kept) => drop(kept),
-            Source::Recycled(kept) => match self.recycle(id, kept) {
+            SpareSource::New => {}
+            SpareSource::Replacing(kept) => drop(kept),
+            SpareSource::Recycled(kept) => match self.recycle(id, kept) {
                 // The file is unlinked now, which may be the space for a new one.
                 Err(failed) if failed.lacks_space() => {}
                 // An operator has deleted what looked like a leftover.
@@ -261,35 +261,35 @@ impl<F: Fs> Site<F> {
             match self.make_spare(id, sizes) {
                 Ok(done) => return Ok(done),
                 Err(failed) if !failed.lacks_space() => return Err(failed),
-                Err(_) if unlinked.is_none() && self.unlink_left(id)? => unlinked = Some(id),
+                Err(_) if unlinked.is_none() && self.unlink_leftover(id)? => unlinked = Some(id),
                 Err(_) => return Ok(Done::NoRoom { unlinked }),
             }
         }
     }
 
     /// Unlinks the file that an earlier run left under a segment's name. Returns whether there was one.
-    fn unlink_left(&self, id: SegmentId) -> Result<bool, IoFailed> {
+    fn unlink_leftover(&self, id: SegmentId) -> Result<bool, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Ok(true) => sometimes!("a spare of a former life made way for a new one"),
             Ok(false) => return Ok(false),
             Err(failed) if failed.lacks_space() => return Ok(false),
             Err(failed) => return Err(failed),
         }
-        self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
+        self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(true)
     }
 
-    fn discard(&self, id: SegmentId) -> Result<Done<F>, IoFailed> {
+    fn discard(&self, id: SegmentId) -> Result<Done<F>, IoFailure> {
         match self.unlink(&self.dir.join(segment::file_name(id))) {
             Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
             gone => gone?,
         };
-        self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
+        self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(Done::Discarded(id))
     }
 
-    fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<Done<F>, IoFailed> {
-        let failed = |op| IoFailed::before(op, &self.dir);
+    fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<Done<F>, IoFailure> {
+        let failed = |op| IoFailure::without_effect(op, &self.dir);
         let free = self.free()?;
         let capacity = capacity_within(sizes, free);
         let Some(free) = free.checked_sub(capacity) else {
@@ -297,11 +297,15 @@ impl<F: Fs> Site<F> {
         };
         let salt = segment::salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = Header { disk: self.disk, id, salt, capacity };
-        let file = segment::make(&self.fs, &self.dir, &header, &[], &self.pace)?;
+        let file = segment::make(&self.fs, &self.dir, &header, &[], &self.progress)?;
         Ok(Done::Spare { spare: Spare { header, file }, free, recycled: false })
     }
 
-    fn recycle(&self, id: SegmentId, Kept { used, file }: Kept<F>) -> Result<Done<F>, IoFailed> {
+    fn recycle(
+        &self,
+        id: SegmentId,
+        KeptSegment { used, file }: KeptSegment<F>,
+    ) -> Result<Done<F>, IoFailure> {
         let free = self.free()?;
         let header = Header { id, ..used.header };
         let file = segment::recycle(&self.fs, &self.dir, &header, file)?;
@@ -309,32 +313,34 @@ impl<F: Fs> Site<F> {
         Ok(Done::Spare { spare: Spare { header, file }, free, recycled: true })
     }
 
-    fn free(&self) -> Result<u64, IoFailed> {
-        self.fs.available_space(&self.dir).map_err(IoFailed::before("get the free space of", &self.dir))
+    fn free(&self) -> Result<u64, IoFailure> {
+        self.fs
+            .available_space(&self.dir)
+            .map_err(IoFailure::without_effect("get the free space of", &self.dir))
     }
 
-    fn release(&self, kept: VecDeque<Kept<F>>) -> Result<Done<F>, IoFailed> {
+    fn release(&self, kept: VecDeque<KeptSegment<F>>) -> Result<Done<F>, IoFailure> {
         for file in kept {
             drop(file);
-            self.pace.got_on();
+            self.progress.record_step();
         }
-        self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
+        self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(Done::Released)
     }
 
     /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
     /// reach the pool only after the directory sync: a crash must not bring back the old name of a file with a new header.
-    fn purge(&self, start: SegmentId, base: Position, mut keep: Keep) -> Result<Done<F>, IoFailed> {
+    fn purge(&self, start: SegmentId, base: Position, mut keep: KeepPlan) -> Result<Done<F>, IoFailure> {
         if !keep.segments.is_empty() && self.free()? < keep.free_min {
             keep.segments.clear();
         }
-        let names = self.fs.list(&self.dir).map_err(IoFailed::before("list", &self.dir))?;
+        let names = self.fs.list(&self.dir).map_err(IoFailure::without_effect("list", &self.dir))?;
         let passed = |name: &&String| segment::parse_file_name(name).is_some_and(|id| id < start);
         let old = |name: &&String| snapshot::parse_file_name(name).is_some_and(|at| at.index < base.index);
         let (mut reached, mut swept, mut kept) = (start, Some(base), Vec::new());
         for (at, name) in names.iter().filter(passed).chain(names.iter().filter(old)).enumerate() {
             let id = segment::parse_file_name(name);
-            if at > 0 && self.pace.is_awaited() {
+            if at > 0 && self.progress.is_awaited() {
                 sometimes!("a purge made way for a spare");
                 (reached, swept) = (id.unwrap_or(start), None);
                 break;
@@ -344,42 +350,46 @@ impl<F: Fs> Site<F> {
                 Err(failed) if failed.lacks_space() => return Ok(Done::NotPurged),
                 file => kept.extend(file?),
             }
-            self.pace.got_on();
+            self.progress.record_step();
         }
-        self.fs.sync_dir(&self.dir).map_err(IoFailed::naming("sync", &self.dir))?;
+        self.fs.sync_dir(&self.dir).map_err(IoFailure::on_directory_change("sync", &self.dir))?;
         Ok(Done::Purged { start: reached, base: swept, kept })
     }
 
     /// Keeps the file if it is `used` and can be renamed.
-    fn keep_or_unlink(&self, path: &Path, used: Option<&Used>) -> Result<Option<Kept<F>>, IoFailed> {
+    fn keep_or_unlink(
+        &self,
+        path: &Path,
+        used: Option<&UsedSegment>,
+    ) -> Result<Option<KeptSegment<F>>, IoFailure> {
         if let Some(used) = used {
             match self.fs.retire(path) {
-                Ok(file) => return Ok(Some(Kept { used: used.clone(), file })),
+                Ok(file) => return Ok(Some(KeptSegment { used: used.clone(), file })),
                 // These failures have renamed nothing.
                 Err(error) if is_no_space(&error) || lacks_descriptors(&error) => {}
                 Err(error)
                     if matches!(error.kind(), io::ErrorKind::Unsupported | io::ErrorKind::NotFound) => {}
-                Err(error) => return Err(IoFailed::naming("rename", path)(error)),
+                Err(error) => return Err(IoFailure::on_directory_change("rename", path)(error)),
             }
         }
         self.unlink(path).map(|_| None)
     }
 
     /// Returns whether the file existed.
-    fn unlink(&self, path: &Path) -> Result<bool, IoFailed> {
+    fn unlink(&self, path: &Path) -> Result<bool, IoFailure> {
         match self.fs.remove(path) {
             Ok(()) => Ok(true),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
             // An unlink that fails for lack of space has removed nothing.
-            Err(error) if is_no_space(&error) => Err(IoFailed::before("unlink", path)(error)),
-            Err(error) => Err(IoFailed::naming("unlink", path)(error)),
+            Err(error) if is_no_space(&error) => Err(IoFailure::without_effect("unlink", path)(error)),
+            Err(error) => Err(IoFailure::on_directory_change("unlink", path)(error)),
         }
     }
 }
 
 /// Whether the call failed on a transient shortage and had no effect. Descriptors run out only when a file or directory is
 /// opened, before anything is changed. The effect of a sync or rename that failed on any other shortage is unknown.
-fn is_shortage(failed: &IoFailed) -> bool {
+fn is_transient_shortage(failed: &IoFailure) -> bool {
     let passing = [io::ErrorKind::OutOfMemory, io::ErrorKind::Interrupted, io::ErrorKind::WouldBlock];
     lacks_descriptors(&failed.source) || !failed.directory_unknown && passing.contains(&failed.source.kind())
 }

@@ -6,14 +6,14 @@
 
 use std::ops::RangeInclusive;
 
-use super::{FOR_VOTES, NoSpace, Wal};
+use super::{NoSpace, VOTE_RESERVE_BYTES, Wal};
 use crate::error::OpenError;
 use crate::fs::Fs;
 use crate::options::Options;
 use crate::segment::{CAPACITY_MIN, HEADER_LEN};
 
 /// A growing log wants a spare at the latest when its active segment has this little room.
-const ROOM_MIN: u64 = 2 * FOR_VOTES;
+const ROOM_MIN: u64 = 2 * VOTE_RESERVE_BYTES;
 
 /// A hard state, a no-op and a configuration of one member, each with its witness, take less than this.
 const ELECTION_BYTES: u64 = 1_024;

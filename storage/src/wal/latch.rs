@@ -9,9 +9,9 @@ use crate::error::StoreError;
 
 /// Shared between a log and its chores.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Latch(Arc<OnceLock<String>>);
+pub(crate) struct FailureLatch(Arc<OnceLock<String>>);
 
-impl Latch {
+impl FailureLatch {
     pub(crate) fn check(&self) -> Result<(), StoreError> {
         match self.0.get() {
             Some(first) => Err(StoreError::Failed { first: first.clone() }),

@@ -3,18 +3,18 @@
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 /// Bytes of zeros between two syncs of a new spare. The log's own sync, on the same disk, never waits for more than this.
-const APART: usize = 1 << 20;
+const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 /// Bytes between two syncs while the writer waits for the spare: the size of one log write, so that a file is created as fast as
 /// the log fills it.
-const TOGETHER: usize = 4 << 20;
+const AWAITED_SYNC_INTERVAL_BYTES: usize = 4 << 20;
 
 #[derive(Debug, Default)]
-pub(crate) struct Pace {
+pub(crate) struct ChoreProgress {
     awaited: AtomicBool,
     steps: AtomicU64,
 }
 
-impl Pace {
+impl ChoreProgress {
     /// Whether the writer is blocked until the chore finishes.
     pub(crate) fn is_awaited(&self) -> bool {
         self.awaited.load(Ordering::Relaxed)
@@ -26,11 +26,11 @@ impl Pace {
 
     /// Bytes that may be written before the next sync.
     pub(crate) fn bytes(&self) -> usize {
-        if self.is_awaited() { TOGETHER } else { APART }
+        if self.is_awaited() { AWAITED_SYNC_INTERVAL_BYTES } else { SYNC_INTERVAL_BYTES }
     }
 
     /// Records one step of progress.
-    pub(crate) fn got_on(&self) {
+    pub(crate) fn record_step(&self) {
         self.steps.fetch_add(1, Ordering::Relaxed);
     }
 

@@ -9,7 +9,7 @@ use crate::types::{Batch, Entry, HardState, Position, SnapshotMark};
 
 /// One frame to be written. `Nothing` is an empty batch, which has no frame but still causes a sync.
 #[derive(Debug)]
-pub(super) enum Op {
+pub(super) enum QueuedOp {
     HardState(HardState),
     Truncate(Position),
     /// With the number of earlier indexes that it spans.
@@ -18,36 +18,36 @@ pub(super) enum Op {
     Nothing,
 }
 
-impl Op {
+impl QueuedOp {
     pub(super) fn record(&self) -> Option<Record<'_>> {
         match self {
-            Op::HardState(hard_state) => Some(Record::HardState(*hard_state)),
-            Op::Truncate(to) => Some(Record::Truncate(*to)),
-            &Op::Entry(Entry { position, ref payload, payload_crc }, earlier) => {
+            QueuedOp::HardState(hard_state) => Some(Record::HardState(*hard_state)),
+            QueuedOp::Truncate(to) => Some(Record::Truncate(*to)),
+            &QueuedOp::Entry(Entry { position, ref payload, payload_crc }, earlier) => {
                 Some(Record::Entry { position, earlier, payload, payload_crc })
             }
-            Op::Snapshot(mark) => Some(Record::Snapshot(*mark)),
-            Op::Nothing => None,
+            QueuedOp::Snapshot(mark) => Some(Record::Snapshot(*mark)),
+            QueuedOp::Nothing => None,
         }
     }
 
     pub(super) fn frame_len(&self) -> u64 {
         match self {
-            Op::HardState(_) => HARD_STATE_LEN,
-            Op::Truncate(_) => TRUNCATE_LEN,
-            Op::Entry(entry, _) => entry.frame_len(),
-            Op::Snapshot(_) => SNAPSHOT_LEN,
-            Op::Nothing => 0,
+            QueuedOp::HardState(_) => HARD_STATE_LEN,
+            QueuedOp::Truncate(_) => TRUNCATE_LEN,
+            QueuedOp::Entry(entry, _) => entry.frame_len(),
+            QueuedOp::Snapshot(_) => SNAPSHOT_LEN,
+            QueuedOp::Nothing => 0,
         }
     }
 
     pub(super) fn apply(&self, state: &mut LogState) -> Result<(), String> {
         match self {
-            Op::HardState(hard_state) => state.set_hard_state(*hard_state),
-            Op::Truncate(to) => state.truncate(*to),
-            Op::Entry(entry, earlier) => state.append(entry.position, *earlier),
-            Op::Snapshot(mark) => state.mark(mark),
-            Op::Nothing => Ok(()),
+            QueuedOp::HardState(hard_state) => state.set_hard_state(*hard_state),
+            QueuedOp::Truncate(to) => state.truncate(*to),
+            QueuedOp::Entry(entry, earlier) => state.append(entry.position, *earlier),
+            QueuedOp::Snapshot(mark) => state.mark(mark),
+            QueuedOp::Nothing => Ok(()),
         }
     }
 }
@@ -55,7 +55,7 @@ impl Op {
 /// Frames in write order.
 pub(super) struct Queue {
     /// The last frame of each batch carries the batch number.
-    ops: VecDeque<(Op, Option<u64>)>,
+    ops: VecDeque<(QueuedOp, Option<u64>)>,
     /// The length of all queued frames.
     bytes: u64,
     /// The log's state after the last queued frame.
@@ -78,7 +78,7 @@ impl Queue {
             return Err(StoreError::TooLarge { index: position.index, len, max });
         }
         let (before, planned) = (self.ops.len(), self.planned);
-        let mut ops = in_order(batch, self.span_of).peekable();
+        let mut ops = batch_to_ops(batch, self.span_of).peekable();
         while let Some(op) = ops.next() {
             if let Err(what) = op.apply(&mut self.planned) {
                 self.ops.truncate(before);
@@ -90,7 +90,7 @@ impl Queue {
         }
         self.bytes += self.ops.range(before..).map(|(op, _)| op.frame_len()).sum::<u64>();
         if self.ops.len() == before {
-            self.ops.push_back((Op::Nothing, Some(number)));
+            self.ops.push_back((QueuedOp::Nothing, Some(number)));
         }
         Ok(())
     }
@@ -103,23 +103,23 @@ impl Queue {
         self.bytes
     }
 
-    pub(super) fn front(&self) -> Option<&Op> {
+    pub(super) fn front(&self) -> Option<&QueuedOp> {
         self.ops.front().map(|(op, _)| op)
     }
 
-    pub(super) fn pop(&mut self) -> Option<(Op, Option<u64>)> {
+    pub(super) fn pop(&mut self) -> Option<(QueuedOp, Option<u64>)> {
         self.ops.pop_front().inspect(|(op, _)| self.bytes -= op.frame_len())
     }
 }
 
 /// A batch's frames. In this order every prefix is a valid Raft state.
-fn in_order(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item = Op> {
+fn batch_to_ops(batch: Batch, span_of: fn(&[u8]) -> u64) -> impl Iterator<Item = QueuedOp> {
     let Batch { hard_state, truncate, entries, snapshot } = batch;
-    let head = hard_state.map(Op::HardState).into_iter().chain(truncate.map(Op::Truncate));
+    let head = hard_state.map(QueuedOp::HardState).into_iter().chain(truncate.map(QueuedOp::Truncate));
     let entries = entries.into_iter().map(move |entry| {
         // With a span out of range the entry does not follow the one before it, and is refused for that.
         let earlier = u8::try_from(span_of(&entry.payload).wrapping_sub(1)).unwrap_or(0);
-        Op::Entry(entry, earlier)
+        QueuedOp::Entry(entry, earlier)
     });
-    head.chain(entries).chain(snapshot.map(Op::Snapshot))
+    head.chain(entries).chain(snapshot.map(QueuedOp::Snapshot))
 }

@@ -71,8 +71,8 @@ impl<F: Fs> Wal<F> {
 
     /// Whether there are files to delete, now or once the active segment's OPEN is durable.
     fn has_surplus(&self) -> bool {
-        let has_spares = self.chore_out.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
-        self.chore_out == Some(super::chore::Kind::Deleting)
+        let has_spares = self.running_chore.is_some() || !self.spares.is_empty() || !self.stale.is_empty();
+        self.running_chore == Some(super::chore::Kind::Deleting)
             || self.purge_start(self.active.header.id.at(self.active.offset)).is_some()
             || self.pool.bytes() > 0
             || has_spares && !self.wants_spare()
@@ -89,7 +89,7 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Gives up the files that the step has no use for. Call it while no chore runs.
-    pub(super) fn give_up_files(&mut self) {
+    pub(super) fn release_unneeded_files(&mut self) {
         // An unfinished write may have sealed the active segment, and so named the next one.
         if self.unfinished.is_some() {
             return;

@@ -9,7 +9,7 @@ use std::collections::VecDeque;
 use std::sync::Weak;
 use std::sync::atomic::{Ordering, fence};
 
-use super::{PLENTY, Wal};
+use super::{ROOMY_SEGMENTS, Wal};
 use crate::fs::Fs;
 use crate::lsn::SegmentId;
 use crate::sealed::SealedSegment;
@@ -20,12 +20,12 @@ const KEPT_MAX: u64 = 64;
 
 /// A segment that this writer sealed.
 #[derive(Clone)]
-pub(super) struct Used {
+pub(super) struct UsedSegment {
     pub(super) header: Header,
     mapping: Weak<()>,
 }
 
-impl Used {
+impl UsedSegment {
     fn is_unmapped(&self) -> bool {
         let unmapped = self.mapping.strong_count() == 0;
         // The last reader's accesses come before the writes that follow.
@@ -35,39 +35,39 @@ impl Used {
 }
 
 /// A purged segment whose old name is durably gone.
-pub(super) struct Kept<F: Fs> {
-    pub(super) used: Used,
+pub(super) struct KeptSegment<F: Fs> {
+    pub(super) used: UsedSegment,
     pub(super) file: F::Temp,
 }
 
 /// Where the file of the next spare comes from.
-pub(super) enum Source<F: Fs> {
+pub(super) enum SpareSource<F: Fs> {
     /// A new file, filled with zeros.
     New,
     /// A kept file that nothing maps.
-    Recycled(Kept<F>),
+    Recycled(KeptSegment<F>),
     /// A new file, in place of a kept one that cannot be used. That one is unlinked first, so keeping never adds a file.
-    Replacing(Kept<F>),
+    Replacing(KeptSegment<F>),
 }
 
 /// The segments that a purge keeps, if the disk has `free_min` bytes free.
-pub(super) struct Keep {
-    pub(super) segments: Vec<Used>,
+pub(super) struct KeepPlan {
+    pub(super) segments: Vec<UsedSegment>,
     pub(super) free_min: u64,
 }
 
-pub(super) struct Pool<F: Fs> {
+pub(super) struct RecyclePool<F: Fs> {
     /// 0 turns recycling off.
     bytes_max: u64,
     /// Sealed and not purged yet, oldest first.
-    sealed: Vec<Used>,
+    sealed: Vec<UsedSegment>,
     /// Oldest first.
-    kept: VecDeque<Kept<F>>,
+    kept: VecDeque<KeptSegment<F>>,
     /// Space is short: all kept files are to be unlinked.
     releasing: bool,
 }
 
-impl<F: Fs> Pool<F> {
+impl<F: Fs> RecyclePool<F> {
     pub(super) fn new() -> Self {
         Self { bytes_max: 0, sealed: Vec::new(), kept: VecDeque::new(), releasing: false }
     }
@@ -78,26 +78,26 @@ impl<F: Fs> Pool<F> {
     }
 
     pub(super) fn on_sealed(&mut self, header: Header, segment: &SealedSegment) {
-        self.sealed.push(Used { header, mapping: segment.mapping() });
+        self.sealed.push(UsedSegment { header, mapping: segment.mapping() });
     }
 
     /// Records a purge that left no segment before `start`.
-    pub(super) fn on_purged(&mut self, start: SegmentId, kept: Vec<Kept<F>>) {
+    pub(super) fn on_purged(&mut self, start: SegmentId, kept: Vec<KeptSegment<F>>) {
         self.sealed.retain(|used| used.header.id >= start);
         self.kept.extend(kept);
     }
 
     /// Takes the source of a spare of `capacity` bytes.
-    pub(super) fn source(&mut self, capacity: u64) -> Source<F> {
-        let usable = |kept: &Kept<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
+    pub(super) fn source(&mut self, capacity: u64) -> SpareSource<F> {
+        let usable = |kept: &KeptSegment<F>| kept.used.header.capacity == capacity && kept.used.is_unmapped();
         match self.kept.iter().position(usable).and_then(|at| self.kept.remove(at)) {
-            Some(kept) => Source::Recycled(kept),
-            None => self.kept.pop_front().map_or(Source::New, Source::Replacing),
+            Some(kept) => SpareSource::Recycled(kept),
+            None => self.kept.pop_front().map_or(SpareSource::New, SpareSource::Replacing),
         }
     }
 
     /// Takes the files that are to be unlinked now, if there are any.
-    pub(super) fn surplus(&mut self) -> Option<VecDeque<Kept<F>>> {
+    pub(super) fn take_surplus(&mut self) -> Option<VecDeque<KeptSegment<F>>> {
         let all = std::mem::take(&mut self.releasing) || self.bytes() > self.bytes_max;
         (all && !self.kept.is_empty()).then(|| std::mem::take(&mut self.kept))
     }
@@ -123,15 +123,15 @@ impl<F: Fs> Wal<F> {
     /// Free bytes below which no segment is kept: plenty for the log, and room for a snapshot of twice the current size.
     pub(super) fn free_min(&self) -> u64 {
         let snapshot = self.written.snapshot.map_or(0, |snapshot| snapshot.length);
-        (PLENTY * self.options.segment_bytes).saturating_add(snapshot.saturating_mul(2))
+        (ROOMY_SEGMENTS * self.options.segment_bytes).saturating_add(snapshot.saturating_mul(2))
     }
 
     /// What a purge of the segments before `start` keeps.
-    pub(super) fn keep(&self, start: SegmentId) -> Keep {
-        let Pool { bytes_max, sealed, kept, .. } = &self.pool;
+    pub(super) fn keep(&self, start: SegmentId) -> KeepPlan {
+        let RecyclePool { bytes_max, sealed, kept, .. } = &self.pool;
         let capacity = self.options.segment_bytes;
         let room = (bytes_max / capacity).min(KEPT_MAX).saturating_sub(kept.len() as u64);
         let fit = sealed.iter().filter(|used| used.header.id < start && used.header.capacity == capacity);
-        Keep { segments: fit.take(room as usize).cloned().collect(), free_min: self.free_min() }
+        KeepPlan { segments: fit.take(room as usize).cloned().collect(), free_min: self.free_min() }
     }
 }

@@ -3,20 +3,20 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::queue::Op;
+use super::queue::QueuedOp;
 use super::reclaim::Reclaiming;
-use super::{Active, Latch, Live, Spare, Synced, Wal};
+use super::{ActiveSegment, FailureLatch, LiveSegment, Spare, Synced, Wal};
 use crate::error::{StoreError, is_no_space};
 use crate::fs::{File, Fs, write_all_at};
-use crate::record::{self, Open, Record, Seed};
-use crate::sealed::{SealedSegment, Table};
+use crate::record::{self, ChecksumSeed, Open, Record};
+use crate::sealed::{OffsetTable, SealedSegment};
 use crate::segment::{self, HEADER_LEN, Header};
 use crate::types::FRAME_ALIGN;
 
 /// The page cache's unit of I/O. A segment's length is a multiple of it.
 const PAGE: u64 = HEADER_LEN;
 
-/// What [`Wal::fill`] put into the buffer, and how far the write has progressed.
+/// What [`Wal::fill_buffer`] put into the buffer, and how far the write has progressed.
 #[derive(Default)]
 pub(super) struct Write {
     through: Option<u64>,
@@ -41,19 +41,19 @@ impl<F: Fs> Wal<F> {
         self.latch.check()?;
         let mut write = match self.unfinished.take() {
             Some(write) => write,
-            None => self.fill(),
+            None => self.fill_buffer(),
         };
         let mut synced = Synced { waiting_for_spare: write.blocked, ..Synced::default() };
         if self.buffer.is_empty() {
             // On a full disk nothing can be written, so only this probe shows whether the disk still responds.
             synced.answered = write.through.is_some() || write.blocked && self.no_space();
             if synced.answered {
-                self.touch()?;
+                self.probe_disk()?;
             }
             synced.through = write.through;
         } else {
             synced.answered = true;
-            if self.carry_out(&mut write)? {
+            if self.perform_write(&mut write)? {
                 (synced.through, synced.sealed) = (write.through, write.sealed);
                 // A spare may have become ready while this write was waiting for space.
                 synced.waiting_for_spare &= synced.sealed.is_none() && self.spares.is_empty();
@@ -64,7 +64,7 @@ impl<F: Fs> Wal<F> {
                 synced.waiting_for_spare = true;
             }
         }
-        self.pace.set_awaited(synced.waiting_for_spare);
+        self.progress.set_awaited(synced.waiting_for_spare);
         Ok(synced)
     }
 
@@ -85,7 +85,7 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Encodes as much of the queue as fits into the buffer, followed by SEAL if the segment should end there.
-    fn fill(&mut self) -> Write {
+    fn fill_buffer(&mut self) -> Write {
         self.buffer.clear();
         let mut filled = Write::default();
         while let Some(op) = self.queue.front() {
@@ -132,15 +132,17 @@ impl<F: Fs> Wal<F> {
         let followed = op.apply(&mut self.written);
         assert!(followed.is_ok(), "checked when it was queued: {followed:?}");
         match op {
-            Op::Entry(entry, earlier) => active.table.push(record::indexes(entry.position, earlier), offset),
-            Op::Truncate(to) => active.table.truncate(to.index),
-            Op::Snapshot(mark) => {
+            QueuedOp::Entry(entry, earlier) => {
+                active.table.push(record::indexes(entry.position, earlier), offset)
+            }
+            QueuedOp::Truncate(to) => active.table.truncate(to.index),
+            QueuedOp::Snapshot(mark) => {
                 active.holds_snapshot = true;
                 if mark.reset {
                     active.table.clear();
                 }
             }
-            Op::HardState(_) | Op::Nothing => {}
+            QueuedOp::HardState(_) | QueuedOp::Nothing => {}
         }
         *through = ends.or(*through);
     }
@@ -158,7 +160,7 @@ impl<F: Fs> Wal<F> {
 
     /// Performs the write, the sync and the witness. Returns `false` if the file system has no space; the next call resumes
     /// there.
-    fn carry_out(&mut self, write: &mut Write) -> Result<bool, StoreError> {
+    fn perform_write(&mut self, write: &mut Write) -> Result<bool, StoreError> {
         // A write that is retried after a full disk may be durable already and lack only its witness.
         if !write.durable {
             if !self.write_active()? {
@@ -183,10 +185,10 @@ impl<F: Fs> Wal<F> {
     }
 
     /// Probes the disk: writes zeros after the log's end, and syncs. "No space" also counts as a response.
-    fn touch(&mut self) -> Result<(), StoreError> {
+    fn probe_disk(&mut self) -> Result<(), StoreError> {
         self.buffer.resize(FRAME_ALIGN as usize, 0);
-        let Active { file, path, offset, .. } = &self.active;
-        if place(file, path, &mut self.buffer, *offset, &self.latch)? {
+        let ActiveSegment { file, path, offset, .. } = &self.active;
+        if write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)? {
             self.sync_active()?;
             self.unsynced_witness = false;
             self.counters.batches += 1;
@@ -197,8 +199,8 @@ impl<F: Fs> Wal<F> {
 
     /// Appends the buffer to the active segment. Returns `false` if there is no space.
     fn write_active(&mut self) -> Result<bool, StoreError> {
-        let Active { file, path, offset, .. } = &mut self.active;
-        let placed = place(file, path, &mut self.buffer, *offset, &self.latch)?;
+        let ActiveSegment { file, path, offset, .. } = &mut self.active;
+        let placed = write_unless_full(file, path, &mut self.buffer, *offset, &self.latch)?;
         if placed {
             *offset += self.buffer.len() as u64;
             self.counters.bytes += self.buffer.len() as u64;
@@ -208,7 +210,7 @@ impl<F: Fs> Wal<F> {
 
     /// Syncs the active segment: the only place where `durable` moves.
     fn sync_active(&mut self) -> Result<(), StoreError> {
-        let Active { path, file, offset, .. } = &self.active;
+        let ActiveSegment { path, file, offset, .. } = &self.active;
         file.sync_data().map_err(|source| self.latch.fail("sync", path, *offset, source))?;
         self.durable = self.active.header.id.at(*offset);
         Ok(())
@@ -222,10 +224,10 @@ impl<F: Fs> Wal<F> {
             Some(Spare { header, .. }) => {
                 let (last, hard_state, snapshot) = (state.last, state.hard_state, state.snapshot);
                 let open = Record::Open(Open { previous: durable, last, hard_state, snapshot });
-                record::encode(&open, durable, &Seed::new(header), HEADER_LEN, &mut self.buffer);
+                record::encode(&open, durable, &ChecksumSeed::new(header), HEADER_LEN, &mut self.buffer);
             }
             None => {
-                let Active { seed, offset, .. } = &self.active;
+                let ActiveSegment { seed, offset, .. } = &self.active;
                 record::encode(&Record::Synced, durable, seed, *offset, &mut self.buffer);
             }
         }
@@ -235,7 +237,7 @@ impl<F: Fs> Wal<F> {
     fn rotate(&mut self) -> Result<Option<Arc<SealedSegment>>, StoreError> {
         let Some(Spare { header, file }) = self.spares.front() else { return Ok(None) };
         let path = self.dir.join(segment::file_name(header.id));
-        if !place(file, &path, &mut self.buffer, HEADER_LEN, &self.latch)? {
+        if !write_unless_full(file, &path, &mut self.buffer, HEADER_LEN, &self.latch)? {
             return Ok(None);
         }
         let Some(Spare { header, file }) = self.spares.pop_front() else { return Ok(None) };
@@ -244,14 +246,18 @@ impl<F: Fs> Wal<F> {
         if self.is_rotating() {
             self.reclaiming = Some(Reclaiming::Rotated);
         }
-        self.live.push_back(Live { id: header.id, bytes: header.capacity, before: self.written.last.index });
-        let next = Active {
+        self.live.push_back(LiveSegment {
+            id: header.id,
+            bytes: header.capacity,
+            before: self.written.last.index,
+        });
+        let next = ActiveSegment {
             path,
             file,
-            seed: Seed::new(&header),
+            seed: ChecksumSeed::new(&header),
             header,
             offset: HEADER_LEN + self.buffer.len() as u64,
-            table: Table::default(),
+            table: OffsetTable::default(),
             largest: 0,
             holds_snapshot: false,
         };
@@ -268,12 +274,12 @@ impl<F: Fs> Wal<F> {
 ///
 /// The write is padded with zeros to the end of the page. A partial write to an uncached page would have to read the
 /// page first, and queue behind other reads on this disk. The first page was written just before.
-fn place(
+fn write_unless_full(
     file: &impl File,
     path: &Path,
     bytes: &mut Vec<u8>,
     offset: u64,
-    latch: &Latch,
+    latch: &FailureLatch,
 ) -> Result<bool, StoreError> {
     let length = bytes.len();
     let end = offset + length as u64;

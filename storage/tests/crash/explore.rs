@@ -58,7 +58,7 @@ impl Explorer {
     pub(crate) fn recover(&mut self, disk: &ModelFs, moment: &Moment) {
         let as_found = disk.kill();
         let offline = verify(disk.kill(), dir(), |_| ());
-        disk.keep_photos();
+        disk.record_states();
         let state = self.open(disk, moment, "after a crash");
         match offline {
             Ok(sound) => {
@@ -68,7 +68,7 @@ impl Explorer {
             Err(OpenError::Io { .. }) if as_found.files().is_empty() => {} // not even a directory
             Err(error) => panic!("{}: offline, behind call {}: {error}", self.name, moment.call),
         }
-        for (call, photo) in disk.take_photos() {
+        for (call, photo) in disk.take_recorded_states() {
             for again in outcomes(&photo, sample(6, 64), call) {
                 if self.is_new(&again, moment) {
                     self.open(

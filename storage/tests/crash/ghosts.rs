@@ -44,9 +44,9 @@ fn front_and_back() -> (ModelFs, usize) {
     write(&mut wal, 1, &[item(1, 100)]);
     wal.idle().unwrap();
     let front = (2 * PAGE - wal.durable().offset() - FRAME_HEADER) as usize;
-    fs.keep_photos();
+    fs.record_states();
     write(&mut wal, 2, &[item(2, front), item(3, 100)]);
-    let photos = fs.take_photos();
+    let photos = fs.take_recorded_states();
     (photos[1].1.clone(), front)
 }
 

@@ -36,7 +36,7 @@ fn full(nth: u64, lasting: bool) -> Option<World> {
         // A snapshot may have no room either, and a log that needs a spare has to wait.
         let _full = world.act(*act);
     }
-    (!fs.take_struck().is_empty()).then_some(world)
+    (!fs.take_injected_faults().is_empty()).then_some(world)
 }
 
 fn go_on(world: &mut World, nth: u64) {

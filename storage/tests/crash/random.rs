@@ -76,9 +76,9 @@ fn half_recovered(fs: &ModelFs, options: Options, random: &mut Random) -> Result
         fs.heal();
         return Ok(if struck && random.one_in(2) { fs.kill() } else { pick_crash(random, fs) });
     }
-    fs.keep_photos();
+    fs.record_states();
     open_and_read_with(fs, options).map(|_| ())?;
-    let photos = fs.take_photos();
+    let photos = fs.take_recorded_states();
     let (_, photo) = &photos[random.below(photos.len() as u64) as usize];
     Ok(pick_crash(random, photo))
 }

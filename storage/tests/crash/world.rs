@@ -176,7 +176,7 @@ pub(crate) fn attempt_open(fs: &ModelFs, options: Options) -> Result<bool, Strin
 }
 
 fn was_struck(fs: &ModelFs) -> bool {
-    !fs.take_struck().is_empty()
+    !fs.take_injected_faults().is_empty()
 }
 
 pub(crate) fn try_open(fs: &ModelFs) -> Result<(Wal<ModelFs>, Recovered), OpenError> {
@@ -249,7 +249,7 @@ impl World {
     /// Opens the log; from then on the story is what was found.
     fn open(&mut self) -> Result<(), String> {
         if self.photos {
-            self.fs.keep_photos();
+            self.fs.record_states();
         }
         self.note();
         let first = if self.grows { self.options.starting_at(0) } else { self.options };
@@ -275,7 +275,7 @@ impl World {
     fn close(&mut self) {
         (self.wal, self.chore, self.done) = (None, None, None);
         let known = std::mem::take(&mut self.known);
-        for (call, disk) in self.fs.take_photos() {
+        for (call, disk) in self.fs.take_recorded_states() {
             let last = known.iter().rev().find(|(at, ..)| *at <= call);
             let (_, story, act) = last.expect("noted before the first call").clone();
             self.moments.push(Moment { disk, call, story, act });

@@ -52,7 +52,7 @@ impl World {
         let node = &mut self.nodes[at];
         let life = node.life.as_ref();
         let knows_all = life.is_none_or(|life| life.paused.is_none() && !life.writer.will_fail());
-        let well = node.disk.is_well() && knows_all;
+        let well = node.disk.is_fault_free() && knows_all;
         let before = std::mem::replace(&mut node.excuse.well, well);
         if well && before {
             node.excuse.holds = false;

@@ -152,7 +152,7 @@ impl World {
         self.trace.sometimes("a recovery was crashed");
         let node = &self.nodes[at];
         let disk = node.disk.clone();
-        disk.keep_photos();
+        disk.record_states();
         // Only its traces matter.
         let _unused = node.open_on(&disk).map(|_| ());
         let crash = self.draw_later_crash();
@@ -163,7 +163,7 @@ impl World {
 
     /// Crashes the disk as it was after a random call since `keep_photos`.
     fn leave_photo(&mut self, at: usize, disk: &ModelFs, crash: Crash) {
-        let photos = disk.take_photos();
+        let photos = disk.take_recorded_states();
         let (call, photo) = &photos[self.disks.place(photos.len())];
         let opens = |step: &Step| {
             step.number == *call
@@ -178,7 +178,7 @@ impl World {
 
     /// Which faults on order really struck.
     pub fn note_struck(&mut self, at: usize) {
-        for (op, effect) in self.nodes[at].disk.take_struck() {
+        for (op, effect) in self.nodes[at].disk.take_injected_faults() {
             let Some(name) = struck(op, effect) else { continue };
             self.trace.sometimes(name);
             if let Some(failing) = &mut self.nodes[at].failing {
@@ -188,7 +188,7 @@ impl World {
                 }
             }
         }
-        if self.nodes[at].disk.take_met_quota() {
+        if self.nodes[at].disk.take_quota_hit() {
             self.trace.sometimes("a write found the disk full");
         }
     }
@@ -216,7 +216,7 @@ impl World {
         if midst.is_empty() || self.disks.below(4) == 0 {
             self.fall(at, after(&disk, crash), disk.kill(), crash);
         } else {
-            disk.keep_photos();
+            disk.record_states();
             disk.keep_trace();
             let mut flushed = None;
             match (self.disks.pick(&midst), job) {

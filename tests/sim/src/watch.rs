@@ -173,7 +173,7 @@ impl Watch {
         let Some(life) = &node.life else { return Ok(Index(0)) };
         let (id, raft) = (node.id(), life.replica.raft());
         let status = raft.status();
-        raft.check_ends();
+        raft.check_boundary_invariants();
         if self.looks_within(at, raft.log_length()) {
             raft.check_invariants();
         }

@@ -22,7 +22,7 @@ fn a_missing_initial_member_with_another_clusters_writes_fences() {
     check(&ours, &unused, REFUSED);
     check(&ours.clone().knowing(3, 9), &sound, REFUSED);
     let with = |third: &[(u64, u8)]| Plan::level_2(1, named(A, &[&[(1, 1), (2, 2)], third].concat()));
-    check(&with(&[(3, GONE.0[0])]), &sound, FENCED);
+    check(&with(&[(3, LOST_DISK.0[0])]), &sound, FENCED);
     check(&with(&[(3, 9)]), &sound, REFUSED);
     check(&with(&[]), &sound, REFUSED);
 }

@@ -190,7 +190,7 @@ fn initial_members_of_a_log_of_version_0_1_0_count_as_met() {
     let again =
         Plan { found: Found { last_starts: node.stored_peers(), ..Found::default() }, ..inherited(1) }
             .start();
-    assert_eq!([again.knows(2), again.knows(3)], [disk(2), GONE].map(|disk| Some(DiskMark::of(disk))));
+    assert_eq!([again.knows(2), again.knows(3)], [disk(2), LOST_DISK].map(|disk| Some(DiskMark::of(disk))));
     assert_eq!(inherited(1).of_cluster(A).start().knows(3), None, "this version began it");
 }
 

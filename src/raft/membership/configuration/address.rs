@@ -36,10 +36,10 @@ impl Address {
     }
 
     /// Parses an address that a member wrote. Also accepts listen addresses that cannot be dialed, such as port 0.
-    pub(crate) fn written(words: &str) -> Result<Self, AddressError> {
-        match words.parse::<SocketAddr>() {
-            Ok(_) => Ok(Self(words.into())),
-            Err(_) => words.parse(),
+    pub(crate) fn parse_stored(text: &str) -> Result<Self, AddressError> {
+        match text.parse::<SocketAddr>() {
+            Ok(_) => Ok(Self(text.into())),
+            Err(_) => text.parse(),
         }
     }
 
@@ -65,14 +65,14 @@ impl From<SocketAddr> for Address {
 impl FromStr for Address {
     type Err = AddressError;
 
-    fn from_str(words: &str) -> Result<Self, AddressError> {
-        if words.len() > BYTES_MAX {
-            return Err(AddressError::Long(words.len()));
+    fn from_str(text: &str) -> Result<Self, AddressError> {
+        if text.len() > BYTES_MAX {
+            return Err(AddressError::Long(text.len()));
         }
-        let (host, port) = words.rsplit_once(':').ok_or(AddressError::Port)?;
+        let (host, port) = text.rsplit_once(':').ok_or(AddressError::Port)?;
         let is_name = |byte: u8| byte.is_ascii_alphanumeric() || b"-._".contains(&byte);
         let is_host = match host.contains(':') {
-            true => words.parse::<SocketAddr>().is_ok(),
+            true => text.parse::<SocketAddr>().is_ok(),
             false => !host.is_empty() && host.bytes().all(is_name),
         };
         if !is_host {
@@ -80,13 +80,13 @@ impl FromStr for Address {
         }
         let is_port =
             port.bytes().all(|byte| byte.is_ascii_digit()) && port.parse::<u16>().is_ok_and(|port| port > 0);
-        if is_port { Ok(Self(words.into())) } else { Err(AddressError::Port) }
+        if is_port { Ok(Self(text.into())) } else { Err(AddressError::Port) }
     }
 }
 
 impl<'de> Deserialize<'de> for Address {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        Self::written(<&'de str>::deserialize(deserializer)?).map_err(D::Error::custom)
+        Self::parse_stored(<&'de str>::deserialize(deserializer)?).map_err(D::Error::custom)
     }
 }
 
@@ -104,7 +104,7 @@ mod tests {
 
     #[test]
     fn what_members_write_can_be_read() {
-        let read = |words| Address::deserialize(BorrowedStrDeserializer::<Error>::new(words));
+        let read = |text| Address::deserialize(BorrowedStrDeserializer::<Error>::new(text));
         assert_eq!(read("a:1"), Ok(Address("a:1".into())));
         for listens in ["127.0.0.1:0", "[::]:0", "0.0.0.0:7001"] {
             let address = Address::from(listens.parse::<SocketAddr>().unwrap());
@@ -115,10 +115,10 @@ mod tests {
 
     #[test]
     fn an_address_is_a_host_and_a_port() {
-        let check = |words: &str, expected: Result<(), AddressError>| {
-            let read = words.parse::<Address>();
-            assert_eq!(read.as_ref().map(|_| ()).map_err(|error| *error), expected, "{words}");
-            assert!(read.is_ok_and(|address| address.as_str() == words) || expected.is_err());
+        let check = |text: &str, expected: Result<(), AddressError>| {
+            let read = text.parse::<Address>();
+            assert_eq!(read.as_ref().map(|_| ()).map_err(|error| *error), expected, "{text}");
+            assert!(read.is_ok_and(|address| address.as_str() == text) || expected.is_err());
         };
         check("10.0.0.1:7001", Ok(()));
         check("node-3.map_a.svc:65535", Ok(()));

@@ -71,13 +71,13 @@ impl Configuration {
             bytes.put_u64_le(id.0);
             bytes.put_u8(role);
             bytes.put_u64_le(replacing.map_or(0, |id| id.0));
-            put_place(&mut bytes, member);
+            put_disk_and_address(&mut bytes, member);
         }
         put_count(&mut bytes, self.outgoing.len());
         for (id, voter) in &self.outgoing {
             bytes.put_u64_le(id.0);
             if !self.members.contains_key(id) {
-                put_place(&mut bytes, voter);
+                put_disk_and_address(&mut bytes, voter);
             }
         }
         put_count(&mut bytes, self.closed.len());
@@ -104,15 +104,18 @@ impl Configuration {
         let (cluster_version, era) =
             (Version(u16::from_le_bytes(input.array()?).into()), u32::from_le_bytes(input.array()?));
         let origin = input.array()?;
-        let members = input.rising(MEMBERS_MAX, |input| Ok((input.id()?, input.member()?)))?;
+        let members = input.ascending_pairs(MEMBERS_MAX, |input| Ok((input.id()?, input.member()?)))?;
         let configuration = Self {
             cluster_version,
             era,
             origin,
-            outgoing: input.rising(MEMBERS_MAX, |input| input.outgoing(&members))?,
+            outgoing: input.ascending_pairs(MEMBERS_MAX, |input| input.outgoing(&members))?,
             members,
-            closed: input.rising(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
-            revoked: input.rising(BARRED_MAX, |input| Ok((input.array()?, ())))?.into_keys().collect(),
+            closed: input.ascending_pairs(BARRED_MAX, |input| Ok((input.id()?, ())))?.into_keys().collect(),
+            revoked: input
+                .ascending_pairs(BARRED_MAX, |input| Ok((input.array()?, ())))?
+                .into_keys()
+                .collect(),
             quota: (version == VERSION).then(|| input.array().map(u64::from_le_bytes)).transpose()?,
         };
         if !input.0.is_empty() {
@@ -155,7 +158,7 @@ fn put_count(bytes: &mut BytesMut, count: usize) {
 }
 
 /// Writes a member's disk id and address.
-fn put_place(bytes: &mut BytesMut, member: &Member) {
+fn put_disk_and_address(bytes: &mut BytesMut, member: &Member) {
     let address = member.address.as_ref().map_or("", Address::as_str);
     bytes.put_slice(&member.disk.0);
     bytes.put_u8(address.len() as u8); // an address has at most 255 bytes
@@ -185,7 +188,7 @@ impl Input<'_> {
             (JOINING, replacing) => Role::Joining { replacing },
             _ => return Err(Malformed("an unknown role")),
         };
-        self.place(role)
+        self.disk_and_address(role)
     }
 
     fn outgoing(
@@ -193,22 +196,22 @@ impl Input<'_> {
         members: &BTreeMap<NodeId, Member>,
     ) -> Result<(NodeId, Member), ConfigurationError> {
         let id = self.id()?;
-        Ok((id, members.get(&id).cloned().map_or_else(|| self.place(Role::Voter), Ok)?))
+        Ok((id, members.get(&id).cloned().map_or_else(|| self.disk_and_address(Role::Voter), Ok)?))
     }
 
     /// Reads the disk id and address of a member with this role.
-    fn place(&mut self, role: Role) -> Result<Member, ConfigurationError> {
+    fn disk_and_address(&mut self, role: Role) -> Result<Member, ConfigurationError> {
         let disk = DiskId(self.array()?);
         let [length] = self.array()?;
         let (address, rest) =
             self.0.split_at_checked(usize::from(length)).ok_or(Malformed("it ends early"))?;
         self.0 = rest;
-        let address = std::str::from_utf8(address).ok().and_then(|words| Address::written(words).ok());
+        let address = std::str::from_utf8(address).ok().and_then(|text| Address::parse_stored(text).ok());
         Ok(Member { disk, role, address: Some(address.ok_or(Malformed("no address"))?) })
     }
 
     /// Reads a two-byte count, then that many pairs with ascending keys.
-    fn rising<K: Ord, V>(
+    fn ascending_pairs<K: Ord, V>(
         &mut self,
         count_max: usize,
         read: impl Fn(&mut Self) -> Result<(K, V), ConfigurationError>,

@@ -83,15 +83,15 @@ impl Configuration {
 
     /// The id of the cluster from which this one was restored. Version 0.2.0 wrote random bytes there, which match no cluster.
     pub fn parent_id(&self) -> Option<ClusterUuid> {
-        self.second_half().filter(|_| self.era > 0)
+        self.second_half_of_origin().filter(|_| self.era > 0)
     }
 
     /// Whether a leader drew the origin at random, unaware of the id from cluster version 1, as release 0.2.0 does.
     pub fn replaces_cluster_id(&self) -> bool {
-        self.era == 0 && self.second_half().is_some()
+        self.era == 0 && self.second_half_of_origin().is_some()
     }
 
-    fn second_half(&self) -> Option<ClusterUuid> {
+    fn second_half_of_origin(&self) -> Option<ClusterUuid> {
         Some(ClusterUuid(std::array::from_fn(|at| self.origin[16 + at]))).filter(|half| half.0 != [0; 16])
     }
 }

@@ -29,7 +29,7 @@ pub const BARRED_MAX: usize = 256;
 /// A wildcard that matches any disk id. Only in configurations of [`Version::V1`].
 pub const ANY_DISK: DiskId = DiskId([0; 16]);
 /// The disk id of a member that was lost before its real id was recorded. No data directory has this id.
-pub const GONE: DiskId = DiskId([0xFF; 16]);
+pub const LOST_DISK: DiskId = DiskId([0xFF; 16]);
 
 /// A node id with the id of one data directory. Votes belong to incarnations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -220,12 +220,12 @@ impl Configuration {
                 Err("the outgoing voters must leave first, and nothing else change")
             };
         }
-        self.stays_this_cluster(before)?;
-        self.keeps_disks(before)?;
-        self.changes_voters_jointly(before)
+        self.check_same_cluster(before)?;
+        self.check_disk_ids_unchanged(before)?;
+        self.check_voters_change_jointly(before)
     }
 
-    fn stays_this_cluster(&self, before: &Self) -> Result<(), &'static str> {
+    fn check_same_cluster(&self, before: &Self) -> Result<(), &'static str> {
         let is_first = before.cluster_version.has_static_membership(); // `self` is the first with an origin
         if self.cluster_version < before.cluster_version {
             Err("the cluster version cannot decrease")
@@ -237,7 +237,7 @@ impl Configuration {
     }
 
     /// A node must not change its disk id in one step: late responses from the old incarnation would count for the new one.
-    fn keeps_disks(&self, before: &Self) -> Result<(), &'static str> {
+    fn check_disk_ids_unchanged(&self, before: &Self) -> Result<(), &'static str> {
         let stays = |(id, member): (&NodeId, &Member)| {
             before.disk_of(*id).is_none_or(|disk| disk == member.disk || disk == ANY_DISK)
         };
@@ -248,7 +248,7 @@ impl Configuration {
         }
     }
 
-    fn changes_voters_jointly(&self, before: &Self) -> Result<(), &'static str> {
+    fn check_voters_change_jointly(&self, before: &Self) -> Result<(), &'static str> {
         let (now, then) = (self.voter_ids(), before.voter_ids());
         if now.is_empty() {
             return Err("the last voter cannot leave");

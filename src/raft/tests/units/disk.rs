@@ -51,7 +51,7 @@ fn disk_is_stuck_after_its_time_and_not_before() {
     let (number, _) = disk.take_batch(HardState::default(), &log, 5).unwrap();
     assert!(!disk.is_stuck(15, 10));
     assert!(disk.is_stuck(16, 10));
-    disk.answered(16, 1000);
+    disk.record_sync_duration(16, 1000);
     assert!(!disk.is_stuck(26, 10), "a part of it is durable: the disk is at work");
     assert!(disk.is_stuck(27, 10));
     disk.synced(number, &mut Vec::new());
@@ -62,7 +62,7 @@ fn disk_is_stuck_after_its_time_and_not_before() {
 fn disk_remembers_no_more_of_a_hang_than_counts() {
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     disk.take_batch(HardState::default(), &log(&[1], 1000), 0).unwrap();
-    disk.answered(6_000, 67);
+    disk.record_sync_duration(6_000, 67);
     assert_eq!(disk.slowest(), 67);
 }
 
@@ -75,13 +75,13 @@ fn disk_holds_back_so_many_messages_until_its_newest_batch_is_durable() {
         let body = Body::VoteReply { granted: false };
         let message = Outbound { to: NodeId(2), message: Message { term: Term(1), body } };
         (0..count).for_each(|_| disk.hold_back(message.clone()));
-        disk.release(&mut leaving);
+        disk.release_held_messages(&mut leaving);
         std::mem::take(&mut leaving).len()
     };
     assert_eq!(say(&mut disk, 1), 1, "nothing is on its way");
     let (first, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
     assert_eq!(say(&mut disk, 2), 0);
-    disk.ask();
+    disk.force_batch();
     let (second, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
     assert_eq!(say(&mut disk, 5_000), 0);
     disk.check_invariants(&log(&[1], 1000), Term(1));

@@ -42,10 +42,11 @@ impl Explorer {
     fn crash(&mut self, moment: &Moment) {
         self.cuts += 1;
         for disk in outcomes(&moment.disk, sample(16, 1024), moment.call) {
-            disk.keep_photos();
+            disk.record_states();
             let Some((_, log_calls)) = self.start(&disk, moment, "a crash") else { continue };
             // The log's own recovery has tests of its own.
-            let photos = disk.take_photos().into_iter().filter(|(call, _)| exhaustive() || *call > log_calls);
+            let photos =
+                disk.take_recorded_states().into_iter().filter(|(call, _)| exhaustive() || *call > log_calls);
             for (call, photo) in photos {
                 self.second_cuts += 1;
                 for again in outcomes(&photo, sample(4, 64), call) {

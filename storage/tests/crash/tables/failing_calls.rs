@@ -52,7 +52,7 @@ fn fail(nth: u64, op: Op, effect: Effect) {
             }
         }
     }
-    assert!(!node.log.fs.take_struck().is_empty(), "{when} struck nothing");
+    assert!(!node.log.fs.take_injected_faults().is_empty(), "{when} struck nothing");
     for disk in outcomes(&node.log.fs, sample(2, 64), nth) {
         let cuts = [Cut::LoseAll, Cut::KeepAll, Cut::Some(nth)];
         let cuts = [&cuts[2..], &cuts[..]][usize::from(exhaustive() || op == Op::SyncDir)];
@@ -94,11 +94,11 @@ fn every_sync_fails_after_some_or_all_of_its_work() {
 fn every_call_of_a_start_fails() {
     let mut node = Node::new(false);
     node.run(&[Snapshot(6), Snapshot(5), Snapshot(5)]);
-    node.log.fs.keep_photos();
+    node.log.fs.record_states();
     node.run(&[Merge(0, KeepRecent)]);
     let story = &node.log.story;
     // Killed before the merge's directory sync, and after it.
-    for (_, photo) in node.log.fs.take_photos().iter().rev().take(2) {
+    for (_, photo) in node.log.fs.take_recorded_states().iter().rev().take(2) {
         let sound = photo.kill();
         sound.keep_trace();
         let (_, log_calls) = start(&sound, story).unwrap();

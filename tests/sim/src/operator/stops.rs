@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use raftmap::node::membership::{Contact, Whereabouts, check_repair};
 use raftmap::raft::Body;
-use raftmap::raft::membership::configuration::GONE;
+use raftmap::raft::membership::configuration::LOST_DISK;
 use raftmap::storage::types::{Index, Term};
 use raftmap::storage::{disk_of, set_aside};
 
@@ -76,9 +76,9 @@ impl World {
                 logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
             });
         let lacks_founder = is_at_a_voters
-            && configuration
-                .disk_of(peer.id())
-                .is_some_and(|disk| disk == GONE || configuration.cluster_version.has_static_membership());
+            && configuration.disk_of(peer.id()).is_some_and(|disk| {
+                disk == LOST_DISK || configuration.cluster_version.has_static_membership()
+            });
         let never_met = node.disk_id.is_some_and(|disk| !self.ledger.has_met.contains(&(disk, peer.id())));
         let their_writes = their_id.and_then(|id| self.ledger.clusters[&id].acknowledged.first());
         let has_writes = their_writes.is_some_and(|first| *first <= theirs.replica.map().applied_index());
