@@ -257,8 +257,8 @@ mod tests {
         for bit in 0..sound.len() * 8 {
             let mut damaged = sound.clone();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            // A longer length waits for bytes that never come; the stream's end then shows the damage.
-            assert!(!matches!(decode(&damaged), Ok(Some(_))), "bit {bit} went unseen");
+            // With a longer length the decoder waits for more bytes. The end of the stream then reveals the damage.
+            assert!(!matches!(decode(&damaged), Ok(Some(_))), "bit {bit} was not detected");
         }
     }
 
@@ -285,7 +285,7 @@ mod tests {
         bytes[8..12].copy_from_slice(&u32::MAX.to_le_bytes());
         decoder.extend(&bytes);
         assert_eq!(decoder.next(), Ok(None));
-        assert!(decoder.buffer.capacity() < 1024, "memory follows what arrived");
+        assert!(decoder.buffer.capacity() < 1024, "only received bytes are allocated");
     }
 
     #[test]

@@ -200,7 +200,7 @@ mod tests {
         tasks.stopped().await;
         let reason = reports.try_recv().unwrap();
         assert!(reason.contains("panicked"), "{reason}");
-        assert!(reports.try_recv().is_err(), "said once is enough");
+        assert!(reports.try_recv().is_err(), "only the first panic is reported");
     }
 
     #[tokio::test]

@@ -33,6 +33,10 @@ mod tests {
     fn it_rises_with_what_had_returned() {
         let floor = RealTimeFloor::new(vec![(20, 3), (10, 5), (30, 7)]);
         let at: Vec<u64> = [0, 10, 11, 20, 21, 30, 31].into_iter().map(|invoked| floor.at(invoked)).collect();
-        assert_eq!(at, [0, 0, 5, 5, 5, 5, 7], "what returns as another begins is beside it");
+        assert_eq!(
+            at,
+            [0, 0, 5, 5, 5, 5, 7],
+            "an operation that returns as another is invoked is concurrent with it"
+        );
     }
 }

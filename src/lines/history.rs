@@ -332,7 +332,7 @@ mod tests {
             ] {
                 let written = operation(call, outcome);
                 let text = line(&written, strange, bytes);
-                let history = read(text.as_bytes()).expect("our own line");
+                let history = read(text.as_bytes()).expect("a line that this module wrote");
                 assert_eq!(history.operations(), [written], "{text}");
                 assert_eq!(history.name(KeyId(0)), strange);
                 if outcome == done(found) {
@@ -357,7 +357,11 @@ mod tests {
         assert_eq!(read(text.as_bytes()).expect("a history").operations(), [ended]);
         let removal = Operation { call: Call::Delete, outcome: Outcome::Unknown, ..ended };
         let mixed = format!("{}\n{}", line(&begun, b"k", Some(b"x")), line(&removal, b"k", None));
-        assert_eq!(read(mixed.as_bytes()).expect("a history").len(), 2, "another one of that moment");
+        assert_eq!(
+            read(mixed.as_bytes()).expect("a history").len(),
+            2,
+            "another operation with the same invocation time"
+        );
     }
 
     #[test]

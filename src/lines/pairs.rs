@@ -326,7 +326,7 @@ mod tests {
 
     type KeysAndValues = Vec<(Vec<u8>, Vec<u8>)>;
 
-    /// With whether nothing is missing.
+    /// Also returns whether the file is complete.
     fn read(text: &[u8]) -> (KeysAndValues, bool) {
         let mut pairs = Pairs::new(text);
         let found = pairs.by_ref().map(|pair| pair.map(|pair| (pair.key, pair.value)));

@@ -1,4 +1,4 @@
-//! Sources of one cluster and of several, sound and damaged: which ones are restored together.
+//! Sources of one cluster and of several, intact and damaged: which of them are restored together.
 
 use std::fs;
 
@@ -62,7 +62,7 @@ impl Log {
         self.command(id_entry::proposal(id))
     }
 
-    /// A configuration of level 2 that names one data directory.
+    /// A configuration of cluster version 2 that names one data directory.
     fn configuration(self, origin: [u8; 32], disk: DiskId) -> Self {
         let member = Member { disk, role: Role::Voter, address: "a:1".parse().ok() };
         let members = [(NodeId(1), member)].into();
@@ -279,7 +279,7 @@ fn a_source_that_cannot_be_identified_adds_no_entries() {
     sources.check(&["x", "nameless"], Unidentified);
     sources.check(&["level 1", "nameless"], Unidentified);
     sources.check(&["nameless"], NoBeginning);
-    // A write in common links it to a source with an id.
+    // A common write links it to a source with an id.
     sources.dir("y", &y.up_to(14));
     sources.check(&["y", "nameless"], Restores(30, Some(Y)));
 }
@@ -306,7 +306,7 @@ fn a_source_without_an_id_outranks_only_a_cluster_that_named_its_disk() {
     sources.check(&["first", "second"], Unidentified);
     sources.dir("named", &Log::new(2).configuration(X.origin(None), disk));
     sources.check(&["named", "second"], Restores(0, Some(X)));
-    // The segments still tell which data directory this is.
+    // The segments still have the data directory's disk id.
     edit(&sources.path("second").join("NODE"), |bytes| bytes[20] ^= 1);
     sources.check(&["named", "second"], Restores(0, Some(X)));
 }
@@ -439,7 +439,7 @@ fn a_fenced_source_is_restored_under_a_new_id_that_names_its_parent() {
     let sources = Sources::new();
     sources.dir("old", &Log::new(2).id_entry(X).puts("x", 3));
     sources.file("old", FENCED, |disk| files::encode_fenced(disk, "a test"));
-    // An empty node that had heard of the old cluster.
+    // An empty node that has recorded the old cluster's id.
     sources.write("new", AUTHORITY, |_| Batch::default());
     sources.record("new", X);
     let restore = |name| {

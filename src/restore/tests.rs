@@ -1,4 +1,4 @@
-//! Members' logs with holes, put together again.
+//! Restores from members' damaged logs.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,7 +17,7 @@ use crate::raft::entry::{self, Bootstrap};
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(super) const LAST: u64 = 150;
 
-/// What the cluster agreed on: terms rise with the index, and are even.
+/// The committed entry at `index`. Terms rise with the index, and are even.
 pub(super) fn agreed(index: u64) -> Entry {
     let term = 2 + index / 10 * 2;
     let payload = match index {
@@ -61,7 +61,7 @@ pub(super) fn maps() -> BTreeMap<u64, StateMachine> {
     (1..=LAST).map(after).collect()
 }
 
-/// Brings a member's log up to `last`. Now and then it has entries that a later leader replaces.
+/// Writes a member's log up to `last`, with some entries that a later leader overwrites.
 pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
     let (mut at, mut number, mut term) = (0, 0, Term(0));
     let mut push = |wal: &mut Wal<OsFs>, truncate, entries: Vec<Entry>| {
@@ -101,7 +101,7 @@ fn member(dir: &Path, id: u64, random: &mut Random, last: u64, maps: &BTreeMap<u
     wal.idle().unwrap();
 }
 
-/// Some bytes of some files turn over.
+/// Corrupts some bytes of some files.
 fn damage(dir: &Path, random: &mut Random) {
     let files: Vec<PathBuf> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     let files: Vec<&PathBuf> = files.iter().filter(|path| path.extension().is_some()).collect();
@@ -116,7 +116,7 @@ fn damage(dir: &Path, random: &mut Random) {
     }
 }
 
-/// Whatever is damaged, what comes out is what the cluster agreed on; and all of it where one log is sound.
+/// With any damage the result is a committed state, and it is the latest if one log is intact.
 #[test]
 fn what_is_put_together_was_agreed_on() {
     let maps = maps();
@@ -139,7 +139,7 @@ fn what_is_put_together_was_agreed_on() {
         let (index, applied) = (found.index(), found.0.map.applied());
         assert!(all_damaged || index == LAST, "seed {seed}: up to {index}");
         if applied != agreed(index).position {
-            // The end of every log is lost, and with it who replaced this entry.
+            // The end of every log is lost, and with it the entry that replaced this one.
             assert!(applied.term.0 % 2 == 1, "seed {seed}: {applied}");
             continue;
         }
@@ -154,7 +154,7 @@ fn what_is_put_together_was_agreed_on() {
     );
 }
 
-/// A hole has swallowed that entries were replaced, and by what: the old ones look whole, and belong nowhere.
+/// The truncation and the replacing entries are lost. The old entries look intact, but are not part of the history.
 #[test]
 fn what_was_replaced_in_a_lost_part_of_a_log_does_not_count() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());

@@ -210,7 +210,7 @@ mod tests {
 
     use super::*;
 
-    /// A file that is interrupted at every other call and then does one byte.
+    /// A file that is interrupted at every other call, and otherwise transfers one byte.
     #[derive(Default)]
     struct Restless {
         calls: AtomicU32,

@@ -48,7 +48,7 @@ pub fn record(data: &[u8]) {
         };
         let witness = frame.durable <= header.id.at(offset);
         let found = record::highest_durable_lsn(&seed, &sealed, offset);
-        assert!(found.is_some() || !witness, "a valid frame is no witness");
+        assert!(found.is_some() || !witness, "a valid frame proves no durable LSN");
         check_frame(&seed, &sealed, offset);
     }
 }
@@ -59,7 +59,7 @@ fn check_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) {
     let mut again = Vec::new();
     record::encode(&said, frame.durable, seed, offset, &mut again);
     let start = offset as usize;
-    assert_eq!(file.get(start..start + again.len()), Some(&again[..]), "{said:?} is encoded otherwise");
+    assert_eq!(file.get(start..start + again.len()), Some(&again[..]), "{said:?} has another encoding");
 }
 
 /// Turns the bytes at `offset` into a frame with valid checksums. Kind, span, index, term and payload stay unchanged.
@@ -117,30 +117,34 @@ pub fn wal_open(data: &[u8]) -> u64 {
     let checked = verify(fs.kill(), dir(), |_| ());
     let once = open_and_tell(&fs);
     let again = open_and_tell(&fs.kill());
-    assert_eq!(once, again, "opened twice, told differently");
-    assert_eq!(once.is_ok(), open_and_tell(&fs.cut(Cut::LoseAll)).is_ok(), "opened, and lost with the power");
+    assert_eq!(once, again, "a second open finds another state");
+    assert_eq!(
+        once.is_ok(),
+        open_and_tell(&fs.cut(Cut::LoseAll)).is_ok(),
+        "a power cut has changed the opened state"
+    );
     if let Ok((_, _, snapshot, entries)) = &once {
         let base = snapshot.map_or(Index(0), |snapshot| snapshot.position.index);
         let lost = proven.iter().find(|entry| entry.position.index > base && !entries.contains(entry));
-        assert!(lost.is_none(), "{:?} is lost, and an intact frame knows that it was synced", lost);
+        assert!(lost.is_none(), "{:?} is lost, although an intact frame proves that it was synced", lost);
     }
     match (checked, &once) {
         (Ok(sound), Ok(told)) => {
             assert_eq!(
                 (sound.hard_state, sound.last, sound.snapshot),
                 (told.0, told.1, told.2),
-                "another log offline"
+                "the offline check finds another log"
             );
         }
         // Only opening checks the identity.
         (_, Err(refused)) if refused.contains(" belongs to node ") => {}
         (Err(error), Err(refused)) => {
-            assert_eq!(&error.to_string(), refused, "the offline check says otherwise");
-            assert!(refused.contains(&*dir().to_string_lossy()), "it does not say where: {refused}");
+            assert_eq!(&error.to_string(), refused, "the offline check gives another error");
+            assert!(refused.contains(&*dir().to_string_lossy()), "the error lacks the location: {refused}");
         }
         // The directory is empty or its creation was interrupted: opening creates the log.
         (Err(_), Ok(told)) => assert_eq!(told.1, Position::ZERO, "refused offline, opened with entries"),
-        (Ok(_), Err(refused)) => panic!("sound offline, and not opened: {refused}"),
+        (Ok(_), Err(refused)) => panic!("passes the offline check, but does not open: {refused}"),
     }
     size
 }
@@ -319,7 +323,7 @@ impl Template {
                 frames.push(Stands { at, bytes, position, durable });
             }
         };
-        assert!(dump(fs.kill(), dir(), show).is_ok(), "a log to begin with is sound");
+        assert!(dump(fs.kill(), dir(), show).is_ok(), "a template log is intact");
         let entries = open_and_tell(&fs.kill()).map_or_else(|error| panic!("{error}"), |told| told.3);
         Self { fs, entries, frames }
     }

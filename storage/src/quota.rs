@@ -187,10 +187,10 @@ mod tests {
         let file = fs.persist(fs.temp(dir.path()).unwrap(), &path).unwrap();
         std::fs::write(&ballast, [0; 60]).unwrap();
         assert_eq!(fs.available_space(dir.path()).unwrap(), 40);
-        // What fits goes out first, as on a disk.
+        // As on a real disk, the part that fits is written.
         assert_eq!(file.write_at(&[1; 50], 0).unwrap(), 40);
         assert_eq!(file.write_at(&[1; 10], 40).unwrap_err().kind(), io::ErrorKind::StorageFull);
-        // What is there may be written again, and a temporary file is no way around.
+        // Overwrites are allowed, and a temporary file counts too.
         assert_eq!(file.write_at(&[2; 40], 0).unwrap(), 40);
         let temp = fs.temp(dir.path()).unwrap();
         assert_eq!(temp.write_at(&[1], 0).unwrap_err().kind(), io::ErrorKind::StorageFull);
@@ -213,7 +213,7 @@ mod tests {
         assert_eq!((fs.available_space(dir.path()).unwrap(), file.len().unwrap()), (0, 200));
         assert_eq!(file.write_at(&[8; 10], 190).unwrap(), 10);
         assert!(file.write_at(&[8; 10], 200).is_err());
-        // Nothing at all fits everywhere.
+        // An empty write always succeeds.
         assert_eq!((file.write_at(&[], 300).unwrap(), file.len().unwrap()), (0, 200));
     }
 
@@ -222,10 +222,10 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let fs = Quota::new(OsFs, 100);
         std::fs::write(dir.path().join("a"), [7; 60]).unwrap();
-        // Listed, and nothing behind the name: as when it was unlinked in between.
+        // A listed name without a file, as after a concurrent unlink.
         std::os::unix::fs::symlink("nothing", dir.path().join("gone")).unwrap();
         assert_eq!(fs.available_space(dir.path()).unwrap(), 40);
         std::os::unix::fs::symlink("around", dir.path().join("around")).unwrap();
-        assert!(fs.available_space(dir.path()).is_err(), "a name that leads to itself");
+        assert!(fs.available_space(dir.path()).is_err(), "a link that leads to itself");
     }
 }

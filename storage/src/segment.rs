@@ -306,7 +306,7 @@ mod tests {
         }
     }
 
-    /// One long sync would hold up the log's own.
+    /// One long sync would delay the log's syncs.
     #[test]
     fn a_large_segment_is_synced_as_it_is_filled() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));

@@ -1,4 +1,4 @@
-//! SIGKILL on a real process that writes to a real disk: whatever it was told is durable is there afterwards.
+//! SIGKILL on a real process that writes to a real disk: everything that was reported durable survives.
 
 #![expect(
     clippy::unwrap_used,
@@ -24,7 +24,7 @@ fn open_dir(dir: &Path) -> (Wal<OsFs>, Recovered) {
     open(OsFs, dir, identity, options).unwrap()
 }
 
-/// The process that is killed: it writes until then, one entry a batch, each with a new vote now and then.
+/// The child process. It writes one entry per batch, sometimes with a new vote, until it is killed.
 fn victim(dir: &Path) {
     let (mut wal, recovered) = open_dir(dir);
     let term = recovered.hard_state.term.next();
@@ -74,7 +74,7 @@ fn a_killed_process_loses_nothing_that_it_was_told() {
 
         let (_, recovered) = open_dir(&dir);
         let (last, vote) = (recovered.last, recovered.hard_state);
-        assert!(last.index >= told.index && last.term == told.term, "round {round}: {last}, told {told}");
+        assert!(last.index >= told.index && last.term == told.term, "round {round}: {last}, reported {told}");
         assert_eq!(vote, HardState { term: Term(round), vote: Some(NodeId(round)) });
         check_entries(&recovered);
     }

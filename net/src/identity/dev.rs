@@ -224,7 +224,7 @@ mod tests {
         assert_eq!(client.cluster(), first.cluster());
     }
 
-    /// A home directory may be read-only, in an image for instance: what is there is used.
+    /// A home directory may be read-only, for instance in an image.
     #[test]
     fn an_identity_that_is_there_is_only_read() {
         let dir = own_dir();
@@ -235,7 +235,7 @@ mod tests {
         assert!(!dir.path().join("lock").exists(), "a file was made");
     }
 
-    /// No log depends on it: whatever it was made with opens under any development identity.
+    /// No log depends on the development identity: a log opens under any such identity.
     #[test]
     fn a_damaged_identity_may_be_removed_and_says_so() {
         let dir = own_dir();

@@ -175,7 +175,7 @@ mod tests {
         assert!(matches!(drop_authority(dir), Err(ExchangeError::NotBegun { .. })));
     }
 
-    /// Killed between the two files, or only one of them copied.
+    /// As after a kill between the writes of the two files, or a copy of only one.
     #[test]
     fn an_exchange_that_was_cut_short_begins_again() {
         let (dir, cluster) = authority();
@@ -185,7 +185,7 @@ mod tests {
             new_authority(dir).unwrap();
             fs::write(dir.join(CA_KEY_FILE), &key).unwrap();
             assert!(matches!(drop_authority(dir), Err(ExchangeError::NotBegun { .. })));
-            assert_eq!(Authority::load(dir).unwrap().cluster(), cluster, "it still signs");
+            assert_eq!(Authority::load(dir).unwrap().cluster(), cluster, "the old CA still signs");
         }
         new_authority(dir).unwrap();
         assert_eq!(trusted(dir), 2);

@@ -182,7 +182,7 @@ mod tests {
             (0o600, app, app, true),
             (0o640, app, app, false),
             (0o440, other, app, false),
-            // A secret in Kubernetes, by itself and with a group for files; and mounted for everybody.
+            // A Kubernetes secret: alone, with `fsGroup`, and mounted world-readable.
             (0o400, ROOT, ROOT, true),
             (0o440, ROOT, app, true),
             (0o440, ROOT, ROOT, true),

@@ -224,7 +224,11 @@ mod tests {
         let (one, two) = (format!("raftmap://{CLUSTER}/node/1"), format!("raftmap://{CLUSTER}/client/eve"));
         let (name, fingerprint) = read(&certificate(&[&one])).unwrap();
         assert_eq!(name.to_string(), one);
-        assert_ne!(read(&certificate(&[&one])).unwrap().1, fingerprint, "another key is another print");
+        assert_ne!(
+            read(&certificate(&[&one])).unwrap().1,
+            fingerprint,
+            "another key has another fingerprint"
+        );
         assert!(read(&certificate(&[&one, &two])).unwrap_err().contains("more than one"));
         assert!(read(&certificate(&[])).is_err());
         assert!(read(&certificate(&["https://example.org/node/1"])).is_err());
@@ -244,7 +248,7 @@ mod tests {
         for bit in 0..sound.len() * 8 {
             let mut damaged = sound.to_vec();
             damaged[bit / 8] ^= 1 << (bit % 8);
-            // The chain's signature would refuse it before; here only reading is tried.
+            // In a handshake the signature check would refuse it first. This tests only the parser.
             let _ = read(&CertificateDer::from(damaged));
         }
         for cut in 0..sound.len() {

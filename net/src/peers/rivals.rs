@@ -51,8 +51,8 @@ mod tests {
         assert_eq!(rivals.replace(other.clone(), &one, began), Some([other.clone(), one.clone()]));
         for turn in 0..1_000 {
             let now = began + Duration::from_millis(turn * 50);
-            assert_eq!(rivals.replace(one.clone(), &other, now), None, "said a moment ago");
-            assert_eq!(rivals.replace(other.clone(), &one, now), None, "said a moment ago");
+            assert_eq!(rivals.replace(one.clone(), &other, now), None, "it was reported a moment ago");
+            assert_eq!(rivals.replace(other.clone(), &one, now), None, "it was reported a moment ago");
         }
         assert!(rivals.replace(one, &other, began + REPORT_INTERVAL).is_some());
     }
@@ -64,11 +64,11 @@ mod tests {
         for pair in lives.windows(2) {
             assert_eq!(rivals.replace(pair[0].clone(), &pair[1], now), None);
         }
-        // The same process dials again and again: a network that loses its packets.
+        // The same process dials repeatedly, as on a lossy network.
         for _ in 0..3 {
             assert_eq!(rivals.replace(lives[3].clone(), &lives[3], now), None);
         }
-        // Its way to us changes, each time after the connection had ended.
+        // Its address changes, each time after its connection has ended.
         rivals.replace(life(1, "boot 5"), &life(2, "boot 5"), now);
         rivals.ended();
         assert_eq!(rivals.replace(life(2, "boot 5"), &life(1, "boot 5"), now), None);

@@ -111,8 +111,9 @@ mod tests {
 
     const CHUNK: u64 = WRITE_BYTES as u64;
 
-    /// A minute on a link whose bytes a second follow from the time: for how much of it the link is busy, and for how
-    /// much more than two chunks wait for it. `read` says when the receiver takes what has arrived at some time.
+    /// Simulates a minute on a link with `rate(time)` bytes per second. Returns the shares of the time for which the link is
+    /// busy, and for which more than two chunks are queued. `read` maps the arrival of bytes to the time at which the receiver
+    /// reads them.
     fn minute_with(rate: impl Fn(f64) -> f64, read: impl Fn(f64) -> f64) -> (f64, f64) {
         let (begun, mut share) = (Instant::now(), SnapshotThrottle::new());
         let (mut now, mut free, mut busy, mut queued) = (0.0_f64, 0.0_f64, 0.0, 0.0);
@@ -150,7 +151,7 @@ mod tests {
         assert!(minute(|_| 1e5).0 > 0.74);
     }
 
-    /// After each of its syncs it takes a whole window at once.
+    /// After each of its syncs the receiver reads a whole window at once.
     #[test]
     fn a_receiver_that_stalls_makes_the_link_look_no_faster() {
         for every in [0.11, 0.13, 0.17, 0.19, 0.23, 0.29] {
@@ -165,7 +166,7 @@ mod tests {
         let (mut now, mut share) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
         while share.for_log(now).is_none() {
-            // 64 MiB a second, of which a probe is sure of 48.
+            // 64 MiB a second, of which a probe measures at least 48.
             now += share.sent(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
         assert!(now - begun > 2 * PROBE_INTERVAL);

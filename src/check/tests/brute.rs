@@ -1,5 +1,4 @@
-//! The search against all orders: small histories, true ones and tampered ones, about which both must say the
-//! same.
+//! The search checker against brute force, on small histories with and without tampering.
 
 use std::collections::BTreeSet;
 
@@ -9,15 +8,15 @@ use crate::check::{Findings, by_key, search, witness};
 
 const HISTORIES: u64 = 4_000;
 
-/// Whether any order explains all answers. Knows nothing of the search: values are text, every version is
-/// tried.
+/// Decides by brute force whether any order explains all responses. It shares nothing with the search: values are text, and every
+/// version is tried.
 struct Brute<'a> {
     deeds: Vec<&'a Deed>,
-    /// Versions that anybody was told or asked for.
+    /// The versions that appear in requests or responses.
     told: BTreeSet<u64>,
 }
 
-/// Version and value; no value: absent, its last change had that version.
+/// Version and value. Without a value the key is absent, and the version is that of its last change.
 type Key = (u64, Option<String>);
 
 impl<'a> Brute<'a> {
@@ -57,7 +56,7 @@ impl<'a> Brute<'a> {
         false
     }
 
-    /// What the key may be behind this, if it may be at all.
+    /// The possible states of the key after this operation.
     fn next(&self, deed: &Deed, key: &Key) -> Vec<Key> {
         let (version, value) = key;
         let current = if value.is_some() { *version } else { 0 };
@@ -79,7 +78,7 @@ impl<'a> Brute<'a> {
         match (fits, new) {
             (false, _) => Vec::new(),
             (true, None) => vec![key.clone()],
-            // Nobody is told the version of a removal.
+            // A delete does not report its version.
             (true, Some(None)) => vec![(*version, None)],
             (true, Some(new)) => match deed.told {
                 Told::Stored(told) if told > *version => vec![(told, new)],
@@ -98,7 +97,7 @@ fn brute(deeds: &[Deed]) -> bool {
     Brute::new(deeds).explains(&mut BTreeSet::new(), &(0, None))
 }
 
-/// Changes something at random: what was told, or when.
+/// Changes a random response or time.
 fn tamper(deeds: &mut [Deed], dice: &mut Dice) {
     let at = dice.below(deeds.len() as u64) as usize;
     let other = deeds[dice.below(deeds.len() as u64) as usize].clone();
@@ -152,10 +151,10 @@ fn the_search_says_what_all_orders_say() {
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));
     }
-    assert!(good > HISTORIES / 5 && bad > HISTORIES / 5, "{good} can be, {bad} cannot");
+    assert!(good > HISTORIES / 5 && bad > HISTORIES / 5, "{good} are linearizable, {bad} are not");
 }
 
-/// Where real time leaves one order alone, the witness decides the same question.
+/// If real time allows only one order, the witness checker decides the same question.
 #[test]
 fn the_witness_says_what_all_orders_say_where_there_is_but_one() {
     let (mut good, mut bad) = (0, 0);
@@ -170,7 +169,7 @@ fn the_witness_says_what_all_orders_say_where_there_is_but_one() {
         if dice.below(2) == 0 {
             lie_about(&mut deeds, changed);
         }
-        // Beside each other in time they might be swapped: pull them apart.
+        // Concurrent operations could be swapped, so make them sequential.
         for (at, deed) in deeds.iter_mut().enumerate() {
             (deed.invoked, deed.returned) = (at as u64 * 10, at as u64 * 10 + 5);
         }
@@ -183,7 +182,7 @@ fn the_witness_says_what_all_orders_say_where_there_is_but_one() {
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));
     }
-    assert!(good > HISTORIES / 8 && bad > HISTORIES / 8, "{good} can be, {bad} cannot");
+    assert!(good > HISTORIES / 8 && bad > HISTORIES / 8, "{good} are linearizable, {bad} are not");
 }
 
 fn lie_about(deeds: &mut [Deed], at: usize) {

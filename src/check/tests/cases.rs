@@ -1,5 +1,5 @@
-//! Cases by hand: what is right is not flagged; what is wrong is counted once, under its kind, by each
-//! checker that can see it.
+//! Hand-written cases: correct histories are not flagged, and each checker that can see a violation counts it once, under its
+//! kind.
 
 use super::deeds::{Ask, Deed, Told, history};
 use crate::check::Kind::{
@@ -77,7 +77,7 @@ fn register() -> Vec<Deed> {
     ]
 }
 
-/// The log without its reads, and with another end.
+/// The append-only history without its reads, and with another final value.
 fn log_that_ends_as(numbers: &[u32]) -> Vec<Deed> {
     let mut deeds = log();
     deeds.retain(|deed| deed.ask != Ask::Get);
@@ -102,7 +102,7 @@ fn counts(expected: &[(Kind, u64)]) -> Vec<(&'static str, u64)> {
     findings.kinds().collect()
 }
 
-/// What order finds, and whether witness and search find something.
+/// Checks the order checker's findings, and whether the witness and search checkers find anything.
 #[track_caller]
 fn found(deeds: &[Deed], order: &[(Kind, u64)], witness: bool, search: bool) {
     let verdict = check(&history(deeds));
@@ -134,7 +134,7 @@ fn a_dropped_token_is_lost() {
     found(&log_that_ends_as(&[]), &[(Lost, 3)], true, true);
     let mut deeds = log();
     deeds.pop();
-    // Reads had seen it.
+    // Earlier reads had seen the missing token.
     found(&with(deeds, last(LOG, (9, &[1, 3]))), &[(Lost, 1), (TornRead, 2)], true, true);
 }
 
@@ -148,7 +148,7 @@ fn a_doubled_token_is_flagged() {
 #[test]
 fn swapped_tokens_are_flagged_unless_they_were_concurrent() {
     found(&log_that_ends_as(&[1, 3, 2]), &[(Reordered, 1)], true, true);
-    // The fourth was sent after two others had been acknowledged, and beside the third.
+    // The fourth was sent after two others had been acknowledged, and concurrently with the third.
     found(&log_that_ends_as(&[4, 1, 2, 3]), &[(Reordered, 2)], true, true);
     found(&log_that_ends_as(&[1, 2, 4, 3]), &[], false, false);
 }
@@ -179,7 +179,7 @@ fn a_read_that_misses_what_was_acknowledged_is_stale() {
 
 #[test]
 fn a_log_that_shrinks_from_one_read_to_the_next_is_stale() {
-    // While the second append was under way one read saw it, and a later one did not.
+    // While the second append was in flight one read saw it, and a later one did not.
     let deeds = with(log(), get(LOG, (21, 22), 6, (6, &[1, 2])));
     found(&with(deeds, get(LOG, (23, 24), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
 }
@@ -195,7 +195,7 @@ fn a_read_of_what_never_was_is_torn() {
 #[test]
 fn a_read_before_the_write_was_sent_is_flagged() {
     found(&with(log(), get(LOG, (15, 19), 6, (6, &[1, 2]))), &[(NeverSent, 1)], true, true);
-    // It also puts the second write, sent later, behind a version that was seen.
+    // It also orders the second write, which was sent later, after a version that was already seen.
     let expected = [(Reordered, 1), (NeverSent, 1), (StaleRead, 1)];
     found(&with(register(), get(REGISTER, (15, 19), 4, (4, &[2]))), &expected, true, true);
 }
@@ -284,8 +284,7 @@ fn a_log_that_got_a_token_twice_is_left_to_the_others() {
     assert!(!verdict.witness.is_clean() && !verdict.search.is_clean(), "{verdict}");
 }
 
-/// Forty appends that nobody heard of, without versions and places, and a value that none of them made: there
-/// are too many ways to try.
+/// Forty appends without a response, and a value that none of them wrote: there are too many orders to try.
 #[test]
 fn what_cannot_be_tried_is_unknown_and_one_in_a_thousand_is_too_much() {
     let mut deeds: Vec<Deed> =
@@ -300,8 +299,8 @@ fn what_cannot_be_tried_is_unknown_and_one_in_a_thousand_is_too_much() {
     );
 }
 
-/// Between two answers with a place are more unknown appends than are told apart: from there on no answer of
-/// that key is judged by its place, and each counts.
+/// Between two responses lie more indeterminate appends than the witness checker tracks. No later response of that key is
+/// checked, and each counts as unknown.
 #[test]
 fn every_answer_that_is_not_judged_counts() {
     let mut deeds = vec![append(1, (0, 10), 5)];

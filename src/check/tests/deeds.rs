@@ -1,5 +1,4 @@
-//! Operations with their values as text, which can be tampered with; and the histories that clients would
-//! have written of them.
+//! Operations with their values as text, so that tests can tamper with them, and their conversion to histories.
 
 use crate::check::{Call, Content, History, Operation, Outcome, Reply};
 
@@ -31,7 +30,7 @@ pub(super) struct Deed {
     pub(super) ask: Ask,
     pub(super) invoked: u64,
     pub(super) returned: u64,
-    /// Of the state or the write; nobody is told where the outcome is unknown.
+    /// The log index of the write, or of the state that was read. Not reported if the outcome is unknown.
     pub(super) index: u64,
     pub(super) told: Told,
     /// The last get of its key.
@@ -43,7 +42,7 @@ impl Deed {
         self.ask != Ask::Get && !matches!(self.told, Told::Unknown | Told::Refused)
     }
 
-    /// What it was to write.
+    /// The value that it tried to write.
     pub(super) fn token(&self) -> Option<&str> {
         match &self.ask {
             Ask::Put(token) | Ask::Append(token) | Ask::Compare(_, token) => Some(token),

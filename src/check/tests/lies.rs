@@ -1,5 +1,5 @@
-//! One lie in a true history, and who must find it. Every lie is told in dozens of histories; the seed is in
-//! every message.
+//! One violation injected into a correct history, and the checkers that must find it. Each is injected into dozens of histories;
+//! every message has the seed.
 
 use super::deeds::{Ask, Deed, Told, history};
 use super::world::{Dice, SHAPE, Shape, run};
@@ -7,7 +7,7 @@ use crate::check::{Checks, check};
 
 const SEEDS: u64 = 40;
 
-/// Who must see it: by order, by witness, by search.
+/// The checkers that must find it: order, witness, search.
 const ALL: [bool; 3] = [true, true, true];
 const NOT_ORDER: [bool; 3] = [false, true, true];
 const WITNESS: [bool; 3] = [false, true, false];
@@ -28,12 +28,12 @@ fn true_histories_are_never_flagged() {
             assert!(verdict.is_clean(), "shape {number}, seed {seed}:\n{verdict}");
             checks += verdict.checks;
         }
-        // Without the last value of a log, unknown appends can hide at too many places.
+        // Without the final value of an append-only key, indeterminate appends have too many possible positions.
         assert!(!checks.too_many_unknown() || !shape.last, "shape {number}: {checks:?}");
     }
 }
 
-/// Tells the lie in many histories: everybody who must see it does, each time.
+/// Injects the violation into many histories. The expected checkers must find it each time.
 #[track_caller]
 fn told(shape: Shape, [order, witness, search]: [bool; 3], lie: impl Fn(&mut Vec<Deed>, &mut Dice) -> bool) {
     let mut count = 0;
@@ -49,7 +49,7 @@ fn told(shape: Shape, [order, witness, search]: [bool; 3], lie: impl Fn(&mut Vec
         assert!(!search || !verdict.search.is_clean(), "seed {seed}: not seen by search\n{verdict}");
         assert!(!verdict.passed(), "seed {seed}");
     }
-    assert!(count > SEEDS / 3, "it could be told {count} times");
+    assert!(count > SEEDS / 3, "only {count} histories allowed the injection");
 }
 
 fn places(deeds: &[Deed], wanted: impl Fn(&Deed) -> bool) -> Vec<usize> {
@@ -64,7 +64,7 @@ fn is_register(deed: &Deed) -> bool {
     deed.key.starts_with("reg")
 }
 
-/// (first, second) of one key where the second began after the first had returned.
+/// The pairs of operations on one key in which the second began after the first had returned.
 fn pairs(
     deeds: &[Deed],
     first: impl Fn(&Deed) -> bool,
@@ -82,7 +82,7 @@ fn pairs(
     pairs
 }
 
-/// What every get of `key` found, changed.
+/// Changes the value that each get of `key` found.
 fn reword(deeds: &mut [Deed], key: &str, change: impl Fn(&str) -> String) {
     for deed in deeds.iter_mut().filter(|deed| deed.key == key) {
         if let Told::Found(_, value) = &mut deed.told {
@@ -91,8 +91,7 @@ fn reword(deeds: &mut [Deed], key: &str, change: impl Fn(&str) -> String) {
     }
 }
 
-/// What the key was just before the write at `place`, as far as reads can tell: the get that would have seen
-/// it.
+/// The response of a get just before the write at `position`, as far as the reads show it.
 fn before(deeds: &[Deed], place: usize) -> Option<Told> {
     let key = deeds[place].key;
     let version = deeds[place].stored()?;
@@ -237,7 +236,7 @@ fn a_write_that_was_seen_before_it_was_sent() {
     });
 }
 
-/// Acknowledged writes whose token some get found, but for keys of all kinds of writes.
+/// Acknowledged writes whose token some get found, except on keys with mixed kinds of writes.
 fn visible(deeds: &[Deed]) -> Vec<usize> {
     places(deeds, |write| {
         let token = write.token().filter(|_| write.stored().is_some() && !write.key.starts_with("mix"));
@@ -249,7 +248,7 @@ fn visible(deeds: &[Deed]) -> Vec<usize> {
     })
 }
 
-/// No unknown write explains what comes out wrong.
+/// Without indeterminate writes, which could explain the violation.
 const KNOWN: Shape = Shape { unknown: 0, ..SHAPE };
 
 #[test]
@@ -296,7 +295,7 @@ fn a_removal_of_nothing_or_not() {
         }
         true
     };
-    // Beside other writes it may have stood elsewhere, but for the witness.
+    // Among concurrent writes it might fit elsewhere, so only the witness checker must find it.
     let mixed = Shape { keys: &["mix-0"], ..KNOWN };
     told(mixed, WITNESS, lie);
     told(Shape { clients: 1, operations: 60, ..mixed }, NOT_ORDER, |deeds, dice| {

@@ -1,5 +1,4 @@
-//! The checkers are checked: by hand-made cases, by true histories with one lie told in them, and against all
-//! orders.
+//! Tests of the checkers: hand-written cases, correct histories with one injected violation, and a comparison with brute force.
 
 mod brute;
 mod cases;

@@ -1,4 +1,4 @@
-//! True histories: concurrent clients of a map that does everything right, from a seed.
+//! Correct histories: concurrent clients of a linearizable map, generated from a seed.
 
 use std::collections::BTreeMap;
 
@@ -24,18 +24,18 @@ impl Dice {
     }
 }
 
-/// What kind of history.
+/// The parameters of a generated history.
 #[derive(Clone, Copy)]
 pub(super) struct Shape {
     pub(super) clients: u64,
     /// Of each client.
     pub(super) operations: u64,
     pub(super) keys: &'static [&'static str],
-    /// Of ten writes.
+    /// Indeterminate writes, of every ten.
     pub(super) unknown: u64,
-    /// Versions rise by so much.
+    /// The step between two versions.
     pub(super) stride: u64,
-    /// Whether every key is read when all is over.
+    /// Whether every key is read at the end.
     pub(super) last: bool,
 }
 
@@ -48,7 +48,7 @@ pub(super) const SHAPE: Shape = Shape {
     last: true,
 };
 
-/// What happens where, before anybody executes it.
+/// An operation's key and times, before it is executed.
 struct Plan {
     client: u32,
     number: u32,
@@ -91,7 +91,7 @@ fn plans(shape: Shape, dice: &mut Dice) -> Vec<Plan> {
     plans
 }
 
-/// A map that does everything right.
+/// A linearizable map.
 #[derive(Default)]
 struct Map {
     pairs: BTreeMap<&'static str, (u64, String)>,
@@ -143,7 +143,7 @@ impl Map {
 /// In the order in which they took effect.
 pub(super) fn run(shape: Shape, seed: u64) -> Vec<Deed> {
     let mut dice = Dice::new(seed, 0);
-    // The cluster's first entry is nobody's write.
+    // The cluster's first entry is not a write.
     let mut map = Map { index: shape.stride, ..Map::default() };
     let mut deeds = Vec::new();
     for plan in plans(shape, &mut dice) {

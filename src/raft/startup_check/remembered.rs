@@ -222,7 +222,7 @@ mod tests {
     fn a_disk_that_is_what_it_was_can_show_all_that_is_known_of_it() {
         check(Known::default(), DirectoryState { term: Term(0), vote: None, last: Position::ZERO }, None);
         check(KNOWN, SHOWN, None);
-        // Later it has gone on, and voted for others.
+        // The node has since moved to a later term, and voted for another candidate.
         check(
             KNOWN,
             DirectoryState { term: Term(6), vote: Some(NodeId(2)), last: Position::new(91, 6) },
@@ -249,7 +249,7 @@ mod tests {
     fn what_was_heard_belongs_to_the_disk_that_said_it() {
         let (mut others, first) = (PeerMemories::default(), start(7, 0));
         others.on_response(THIRD, Term(5), Index(9));
-        assert_eq!(others.of(THIRD, first), None, "it never called");
+        assert_eq!(others.of(THIRD, first), None, "the peer sent no call");
         others.on_call(THIRD, first, |_| true);
         assert_eq!(others.of(THIRD, first), Some(Known::default()));
         others.on_response(THIRD, Term(5), Index(9));
@@ -263,7 +263,7 @@ mod tests {
         assert_eq!((others.of(other, first), others.of(THIRD, first)), (Some(Known::default()), None));
     }
 
-    /// Calls from these starts, each of which takes part or not; then who is told that another one followed.
+    /// Replays calls from these runs, each of which takes part or not. Checks which runs then count as superseded.
     #[track_caller]
     fn follow(starts: &[(Start, bool)], told: &[Start], not_told: &[Start]) {
         let mut others = PeerMemories::default();
@@ -283,10 +283,10 @@ mod tests {
         follow(&[(first, true), (later, true)], &[first], &[later]);
         follow(&[(first, true), (copy, true)], &[first], &[copy]);
         follow(&[(later, true), (first, true)], &[first], &[later]);
-        // A copy that is turned away at once would otherwise take its original with it.
+        // A copy that is refused at once must not also stop the original.
         follow(&[(first, true), (later, false)], &[], &[first, later]);
         follow(&[(first, true), (copy, false)], &[], &[first, copy]);
-        // On a full disk starts are not counted.
+        // On a full disk the boot counter does not advance.
         follow(&[(first, true), (copy, true), (copy, true)], &[first], &[copy]);
     }
 

@@ -111,7 +111,7 @@ mod tests {
         assert!(waits(&call));
         assert!(!call.has_outstanding_greeting(incarnation(1, 1), &first(1), |_| true), "a node alone");
         call.on_greeting(incarnation(2, 2), Term(1), Position::ZERO, &[]);
-        assert!(!waits(&call), "node 3 speaks the first protocol");
+        assert!(!waits(&call), "node 3 supports only protocol 1");
         assert!(call.has_outstanding_greeting(incarnation(1, 1), &first(3), |_| true));
     }
 
@@ -123,14 +123,14 @@ mod tests {
         let waits =
             |call: &StartupCheck| call.has_outstanding_greeting(incarnation(1, 1), &configuration, |_| true);
         call.on_greeting(incarnation(2, 7), Term(1), Position::ZERO, &[]);
-        assert!(waits(&call), "another disk of node 2 knows nothing of us");
+        assert!(waits(&call), "another disk of node 2 is not the configured voter");
         call.on_greeting(
             incarnation(2, 2),
             Term(1),
             Position::ZERO,
             &[incarnation(1, 1), incarnation(2, 2), incarnation(4, 4)],
         );
-        assert!(waits(&call), "node 4 votes by now");
+        assert!(waits(&call), "node 4 has become a voter");
         call.on_greeting(incarnation(4, 4), Term(1), Position::ZERO, &[]);
         assert!(!waits(&call));
     }

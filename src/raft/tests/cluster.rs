@@ -1,5 +1,5 @@
-//! A cluster of cores whose network and disks the test holds in its hands. It checks Raft's promises as it
-//! goes: they are the panics below, and the core's own invariants.
+//! A cluster of cores whose network and disks the test controls. It checks Raft's safety properties at every step, and the core's
+//! own invariants.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ use crate::raft::{
     Start, entry,
 };
 
-/// A message on its way.
+/// A message in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Envelope {
     pub(super) from: Incarnation,
@@ -36,43 +36,43 @@ pub(super) struct Member {
     pub(super) queue: Queue,
     /// The node joined after the log's first entry, so with an empty log it knows no members.
     late: bool,
-    /// Syncs do not end by themselves.
+    /// Syncs complete only when the test says so.
     pub(super) held: bool,
     /// The map: every entry since the first, as applied.
     pub(super) machine: Vec<Entry>,
-    /// The commit index when each waiting read was asked for.
+    /// The commit index at the start of each pending read.
     pub(super) reads: BTreeMap<ReadId, Index>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Cluster {
-    /// Who votes by the first entry.
+    /// The voters of the bootstrap entry.
     initial_members: BTreeSet<NodeId>,
     pub(super) members: BTreeMap<NodeId, Member>,
     pub(super) network: VecDeque<Envelope>,
-    /// Links over which nothing comes.
+    /// Partitioned links.
     pub(super) cut: BTreeSet<(NodeId, NodeId)>,
     /// Bytes of a snapshot for each entry that it holds.
     pub(super) map_bytes: u64,
-    /// Disks that are gone, with what they held: it was true when it was said.
+    /// Lost disks with their contents: their acknowledgements were valid when they were sent.
     lost: BTreeMap<Incarnation, Disk>,
-    /// Disks to which some configuration gave a vote.
+    /// Incarnations that were voters in some configuration.
     voters: BTreeSet<Incarnation>,
-    /// Snapshot files, by what they hold.
+    /// Snapshot contents, by position.
     files: BTreeMap<(Index, Term), Vec<Entry>>,
-    /// What happened, one line each.
+    /// The trace, one event per line.
     pub(super) trace: Vec<String>,
-    /// Nobody reads the trace.
+    /// Turns the trace off.
     pub(super) quiet: bool,
     /// Leaders by term: one each (Election Safety).
     leaders: BTreeMap<Term, Incarnation>,
-    /// Votes that left, by term and voter: one each.
+    /// Granted votes, by term and voter: one each.
     votes: BTreeMap<(Term, Incarnation), NodeId>,
-    /// Everything that anybody took as committed.
+    /// All entries that any member has committed.
     pub(super) chosen: Vec<Entry>,
-    /// A disk lied, so that a majority of copies can no longer be demanded.
+    /// A disk has lost synced data, so a committed entry need not be on a majority any more.
     pub(super) lied: bool,
-    /// The count of the voters that a script began last.
+    /// The voter check that a script began last.
     pub(super) voter_check: Option<crate::raft::VoterCheck>,
 }
 
@@ -100,19 +100,19 @@ pub(super) fn config(id: NodeId) -> Config {
     }
 }
 
-/// Where a node is reached.
+/// A node's address.
 pub(super) fn address(id: NodeId) -> Address {
     format!("n{id}:1").parse().unwrap()
 }
 
-/// The disk that a node has after so many.
+/// The id of a node's `count`th disk.
 pub(super) fn disk_id(id: NodeId, count: u8) -> DiskId {
     let mut bytes = [count; 16];
     bytes[..8].copy_from_slice(&id.0.to_le_bytes());
     DiskId(bytes)
 }
 
-/// What a new node writes itself: every member the same.
+/// The disk of an initial member after its bootstrap.
 fn fresh(voters: &BTreeSet<NodeId>) -> Disk {
     let cluster = Default::default();
     let bootstrap = entry::Bootstrap { cluster, voters: voters.clone(), limits: Bytes::new() };
@@ -143,13 +143,13 @@ impl Cluster {
         }
         for id in voters {
             cluster.start(id);
-            // A founder's disk is new.
+            // An initial member's disk is new, so it needs no startup check.
             cluster.member(id).raft.as_mut().unwrap().core.greetings = Default::default();
         }
         cluster
     }
 
-    /// A member is connected to all others that run.
+    /// Connects a member to all running members.
     pub(super) fn connect(&mut self, id: NodeId) {
         let runs = |other: &NodeId| self.members[other].raft.is_some();
         for other in self.ids().into_iter().filter(runs).filter(|other| *other != id).collect::<Vec<_>>() {
@@ -164,12 +164,12 @@ impl Cluster {
         }
     }
 
-    /// A node on the disk that it has.
+    /// A node id with its current disk id.
     pub(super) fn incarnation(&self, id: NodeId) -> Incarnation {
         Incarnation { id, disk: self.members[&id].config.disk }
     }
 
-    /// Whether the disk of this seat is there, and holds an entry.
+    /// Whether this incarnation's disk still exists and holds the entry.
     pub(super) fn is_on(&self, incarnation: Incarnation, position: Position) -> bool {
         let has_disk =
             |member: &Member| incarnation.disk == ANY_DISK || member.config.disk == incarnation.disk;
@@ -178,7 +178,7 @@ impl Cluster {
             .is_some_and(|member| has_disk(member) && member.disk.holds(position))
     }
 
-    /// The configuration behind these entries, the first among them.
+    /// The configuration in effect after these entries, which start at index 1.
     pub(super) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
         configurations(content).last().map_or_else(
             || Arc::new(Configuration::first(&self.initial_members)),
@@ -199,7 +199,7 @@ impl Cluster {
         self.configuration_of(self.files.get(&(base.index, base.term)).map_or(&[][..], Vec::as_slice))
     }
 
-    /// A node starts on a new disk, empty or with all that another has applied.
+    /// Starts a node on a new disk: empty, or with a snapshot of another member's applied entries.
     pub(super) fn join(&mut self, id: NodeId, from: Option<NodeId>) {
         let snapshot = from.map(|from| self.add_file(self.members[&from].machine.clone()));
         let before = self.members.get(&id).map_or(0, |member| member.config.disk.0[15]);
@@ -273,7 +273,7 @@ impl Cluster {
         member.raft = Some(Raft::new(member.config.clone(), restored).unwrap());
     }
 
-    /// Power goes; of what was on its way to the disk, `frames_kept` frames have reached it.
+    /// Cuts the power. Of the unsynced frames, the first `frames_kept` survive.
     pub(super) fn crash(&mut self, id: NodeId, mut frames_kept: usize) {
         let member = self.member(id);
         member.raft = None;
@@ -311,7 +311,7 @@ impl Cluster {
             self.tell(id, &ready);
         }
         if let Some(forgot) = ready.forgot {
-            assert!(self.lied, "n{id} is told {forgot:?}, and its disk is what it was");
+            assert!(self.lied, "n{id} reports {forgot:?} although its disk is intact");
             self.member(id).raft = None;
             return;
         }
@@ -321,7 +321,7 @@ impl Cluster {
         }
         let member = self.members.get_mut(&id).unwrap();
         member.queue.extend(ready.batch);
-        // Disks lose nothing that was synced, unless one lied: so nobody shows less than it acknowledged.
+        // A follower loses acknowledged entries only if the test has made its disk lose data.
         assert!(self.lied || ready.regressions.is_empty(), "n{id} reports {:?}", ready.regressions);
         if let Some(snapshot) = ready.restore {
             member.machine = self.files[&(snapshot.position.index, snapshot.position.term)].clone();
@@ -362,7 +362,7 @@ impl Cluster {
         }
     }
 
-    /// A slow disk has read what it was asked for.
+    /// Completes the pending reads of a slow disk.
     pub(super) fn read_ends(&mut self, id: NodeId) {
         let member = self.member(id);
         member.disk.read_ends();
@@ -372,11 +372,11 @@ impl Cluster {
         self.pump(id);
     }
 
-    /// What a message claims must be on the disk of the one who says it.
+    /// Checks that a message's claims are durable on its sender's disk.
     fn check_durable(&mut self, id: NodeId, to: NodeId, message: &Message) {
         let disk = &self.members[&id].disk;
         let asks = matches!(message.body, Body::PreVote { .. } | Body::PreVoteReply { granted: true });
-        assert!(asks || message.term <= disk.hard_state.term, "n{id} says {message:?}, not durable");
+        assert!(asks || message.term <= disk.hard_state.term, "n{id} sends {message:?} before it is durable");
         match &message.body {
             Body::AppendReply(AppendOutcome::Accepted { matched, .. }) => {
                 assert!(*matched <= disk.last().index, "n{id} acknowledges {matched} at {}", disk.last());
@@ -387,7 +387,11 @@ impl Cluster {
                 assert_eq!(vote, to, "n{id} votes twice in term {}", message.term);
             }
             Body::Vote { .. } => {
-                assert_eq!(disk.hard_state.vote, Some(id), "n{id} asks before its own vote is durable");
+                assert_eq!(
+                    disk.hard_state.vote,
+                    Some(id),
+                    "n{id} requests votes before its own vote is durable"
+                );
             }
             Body::AppendReply(AppendOutcome::Rejected { .. })
             | Body::VoteReply { granted: false }
@@ -403,7 +407,7 @@ impl Cluster {
         }
     }
 
-    /// The promises of Raft (Raft paper, Figure 3), as far as this member's last step could break them.
+    /// Checks Raft's safety properties (Raft paper, Figure 3) after this member's last step.
     fn look_around(&mut self, id: NodeId) {
         let Some(raft) = &self.members[&id].raft else { return };
         let status = raft.status();
@@ -413,8 +417,7 @@ impl Cluster {
             let incarnation = self.incarnation(id);
             let leader = *self.leaders.entry(status.term).or_insert(incarnation);
             assert_eq!(leader, incarnation, "two leaders in term {}", status.term);
-            // Leader Completeness. (What is chosen in later terms, or later in this one, is no concern of
-            // this moment.)
+            // Leader Completeness, for the entries committed before this leader's term.
             for position in self.chosen.iter().map(|entry| entry.position).filter(|_| is_new) {
                 let holds = position.index < raft.core.log.base().index || raft.core.log.holds(position);
                 assert!(holds || position.term > status.term, "n{id} leads without {position}");
@@ -423,7 +426,7 @@ impl Cluster {
         // State Machine Safety, and copies on a majority of disks before anything counts as committed.
         for index in self.chosen.len() as u64 + 1..=status.committed.0 {
             let entry = self.entry_at(id, Index(index));
-            // By the configuration that counted then: the next one may have been appended since.
+            // By the configuration in effect at that entry: the next one may have been appended since.
             let is_on = |incarnation: Incarnation| {
                 let is_named = |lost: &Incarnation| {
                     lost.id == incarnation.id && [lost.disk, ANY_DISK].contains(&incarnation.disk)
@@ -462,7 +465,7 @@ impl Cluster {
             .remove(0)
     }
 
-    /// Log Matching: two logs that share an entry share all before it. No map differs from what was chosen.
+    /// Log Matching: two logs that share an entry share all before it. Every map is a prefix of the committed entries.
     pub(super) fn check_everything(&self) {
         let rafts: Vec<&Raft> = self.members.values().filter_map(|member| member.raft.as_ref()).collect();
         for (a, b) in rafts.iter().flat_map(|a| rafts.iter().map(move |b| (&a.core.log, &b.core.log))) {
@@ -489,7 +492,7 @@ impl Cluster {
         self.cut.contains(&(from, to)) || self.members[&to].raft.is_none()
     }
 
-    /// Hands a message over and lets its receiver work.
+    /// Delivers a message, and carries out the receiver's work.
     pub(super) fn deliver(&mut self, envelope: Envelope) {
         if let Some(raft) = self.raft(envelope.to) {
             raft.step(envelope.from, envelope.message);
@@ -538,7 +541,7 @@ impl Cluster {
         Some(snapshot)
     }
 
-    /// The file arrives whole and the receiver is told.
+    /// Delivers a complete snapshot file.
     pub(super) fn install(&mut self, from: NodeId, to: NodeId, term: Term, snapshot: SnapshotId) {
         let configuration =
             self.configuration_of(&self.files[&(snapshot.position.index, snapshot.position.term)]);

@@ -1,4 +1,4 @@
-//! The tests' own seeded dice, apart from the cores' timers.
+//! The tests' seeded random numbers, independent of the cores' timers.
 
 /// A linear congruential generator; its low bits are poor and are not used.
 pub(super) struct Dice(pub(super) u64);

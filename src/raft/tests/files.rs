@@ -6,24 +6,24 @@ use raftmap_storage::types::{Batch, Entry, EntryMeta, HardState, Index, Position
 
 use crate::raft::{BatchNumber, EvictedEntries, ReadError, entry};
 
-/// What a node finds after a crash.
+/// The durable state, which a node finds after a crash.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Disk {
     pub(super) hard_state: HardState,
     pub(super) snapshot: Option<SnapshotId>,
     /// Entries above the snapshot, each once for every index that it spans.
     pub(super) log: Vec<Entry>,
-    /// Entries covered by the snapshot that no leader replaced: whoever has their segments open can still read them.
+    /// Entries that the snapshot covers and no leader replaced. They stay readable through open segments.
     pub(super) evicted: Vec<Entry>,
-    /// Older entries are read beside the core: whoever asks is told to come back.
+    /// Evicted entries are read asynchronously: the first read returns `None`.
     pub(super) slow: bool,
-    /// What is being read so, by its first index.
+    /// The first indexes of the pending reads.
     pub(super) reading: BTreeSet<Index>,
-    /// What was read last.
+    /// The first indexes of the completed reads.
     pub(super) here: BTreeSet<Index>,
 }
 
-/// One thing that is written as a whole.
+/// The unit of an atomic write.
 #[derive(Clone, Debug)]
 pub(super) enum Frame {
     HardState(HardState),
@@ -79,7 +79,7 @@ impl Disk {
         (self.base().index.0 + 1..).zip(&self.log).map(meta).collect()
     }
 
-    /// What was being read is here.
+    /// Completes the pending reads.
     pub(super) fn read_ends(&mut self) {
         self.here = std::mem::take(&mut self.reading);
     }
@@ -96,7 +96,7 @@ impl Disk {
             }
             Frame::Truncate(last) => {
                 assert!(last.index < self.last().index, "truncating to {last} at {}", self.last());
-                assert_eq!(self.position_at(last.index), Some(last), "truncating to what is not there");
+                assert_eq!(self.position_at(last.index), Some(last), "truncating to an absent entry");
                 self.log.truncate((last.index.0 - self.base().index.0) as usize);
             }
             Frame::Entry(entry) => {

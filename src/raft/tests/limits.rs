@@ -1,4 +1,4 @@
-//! Where a core says no because a number has its end.
+//! A core at its limits: of terms, disk time, disk space, members and pending reads.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use crate::raft::{
     RoleKind,
 };
 
-/// Behind the last term there is no election: nobody could say by which term it was won.
+/// No term follows the maximum, so no election can start in it.
 #[test]
 fn nobody_campaigns_beyond_the_last_term() {
     let at = |term| {
@@ -28,7 +28,7 @@ fn nobody_campaigns_beyond_the_last_term() {
     assert_eq!(at(TERM_MAX.0), 0);
 }
 
-/// Who campaigns in the last term and does not win stops asking.
+/// The candidate cannot start another term.
 #[test]
 fn a_candidate_of_the_last_term_gives_up() {
     let mut raft = Raft::new(config(NodeId(1)), restored(&[1], TERM_MAX.0 - 1)).unwrap();
@@ -36,7 +36,7 @@ fn a_candidate_of_the_last_term_gives_up() {
         raft.tick();
     }
     from_peer(&mut raft, TERM_MAX.0, Body::PreVoteReply { granted: true });
-    assert_eq!(said(&mut raft).len(), 2, "whether it would get a vote, and the vote");
+    assert_eq!(said(&mut raft).len(), 2, "a pre-vote request and a vote request");
     assert_eq!((raft.soft_state().role, raft.soft_state().term), (RoleKind::Candidate, TERM_MAX));
     (0..1_000).for_each(|_| raft.tick());
     raft.check_invariants();
@@ -44,7 +44,7 @@ fn a_candidate_of_the_last_term_gives_up() {
     assert_eq!(raft.ready(&mut NoStore).unwrap().messages, []);
 }
 
-/// Never ends a read.
+/// A store whose reads never complete.
 struct Hung;
 
 impl EvictedEntries for Hung {
@@ -53,7 +53,7 @@ impl EvictedEntries for Hung {
     }
 }
 
-/// A leader of two that never gets back what is committed, and the ticks after which it makes way.
+/// Runs a leader of two whose reads of committed entries hang. Returns it, and the ticks until it stepped down.
 fn leads_without_reading(syncs: bool) -> (Raft, u32) {
     let on_disk = Restored { tail: vec![], sealed_through: Index(1), ..restored(&[1], 1) };
     let mut raft = Raft::new(config(NodeId(1)), on_disk).unwrap();
@@ -79,7 +79,7 @@ fn leads_without_reading(syncs: bool) -> (Raft, u32) {
     (raft, ticks)
 }
 
-/// Every reader would wait for what it cannot apply.
+/// The leader cannot apply entries, so every client read would wait.
 #[test]
 fn a_leader_that_hangs_while_reading_makes_way_until_it_has_read() {
     let (mut raft, ticks) = leads_without_reading(true);
@@ -91,14 +91,14 @@ fn a_leader_that_hangs_while_reading_makes_way_until_it_has_read() {
     assert_eq!(raft.soft_state().role, RoleKind::PreCandidate);
 }
 
-/// With readers alone, nobody writes what would show it.
+/// With a read-only load, no write would reveal the hung disk.
 #[test]
 fn a_leader_that_waits_for_its_disk_asks_whether_it_answers() {
     assert_eq!(leads_without_reading(false).1, 21);
 }
 
-/// A follower without space says so and leaves entries out; a leader's first one, which lets a term begin, it
-/// takes. The leader hears, once, when there is space again.
+/// The follower skips the entries and reports that it is full, but accepts a new leader's no-op. It reports once when there is
+/// space again.
 #[test]
 fn without_space_a_follower_takes_no_commands() {
     let mut raft = follower_of_two(&[1], 1000);
@@ -159,7 +159,7 @@ fn a_truncated_entry_that_is_on_its_way_to_the_disk_still_takes_its_place() {
     assert_eq!(append(&mut raft, no_op, 3, entry::command(&[0; 100])), Position::new(3, 3));
 }
 
-/// As many as a bootstrap entry can name, and at least somebody.
+/// The limit is that of a bootstrap entry.
 #[test]
 fn a_snapshot_with_too_many_members_is_not_taken() {
     for (voters, taken) in [(VOTERS_MAX, true), (VOTERS_MAX + 1, false)] {
@@ -172,7 +172,7 @@ fn a_snapshot_with_too_many_members_is_not_taken() {
     }
 }
 
-/// The host may still be sending a file to somebody who is no follower any more.
+/// The host may still be sending a file to a node that was removed.
 #[test]
 fn news_of_a_snapshot_for_a_stranger_change_nothing() {
     let mut raft = leader_of_two();
@@ -191,13 +191,12 @@ fn reads_that_wait_have_a_bound() {
             Ok(_) => taken += 1,
             Err(refusal) => break refusal,
         }
-        assert!(taken <= READS_MAX, "no bound");
+        assert!(taken <= READS_MAX, "pending reads are not limited");
     };
     assert_eq!((taken, refusal), (READS_MAX, ReadIndexError::Busy { max: READS_MAX }));
 }
 
-/// Nothing is written to a full disk, so nothing would show that it hangs: a leader asks it, and does not
-/// wait for ever.
+/// Nothing is written to a full disk, so only a probe can reveal that it hangs.
 #[test]
 fn a_leader_without_space_asks_its_disk_and_makes_way_when_that_hangs() {
     let mut raft = leader_of_two();
@@ -222,7 +221,7 @@ fn a_leader_without_space_asks_its_disk_and_makes_way_when_that_hangs() {
     assert_eq!(
         (asked.len(), raft.soft_state().role),
         (1, RoleKind::Follower),
-        "its second question has no answer"
+        "the second probe never completes"
     );
 }
 
@@ -242,7 +241,7 @@ fn a_leader_that_cannot_commit_asks_its_disk_and_makes_way_when_that_hangs() {
     assert_eq!((asked.len(), raft.soft_state().role), (1, RoleKind::Follower), "{asked:?}");
 }
 
-/// A disk that is slow and healthy takes longer for more: 64 KiB a tick is still enough.
+/// A healthy disk takes longer for more bytes: 64 KiB a tick is fast enough.
 #[test]
 fn a_leader_gives_its_disk_more_time_for_a_large_write() {
     let patience = |bytes: usize| {
@@ -254,12 +253,12 @@ fn a_leader_gives_its_disk_more_time_for_a_large_write() {
             raft.ready(&mut NoStore).unwrap();
             raft.soft_state().role == RoleKind::Follower
         });
-        ticks.expect("no write of it ever ends")
+        ticks.expect("the leader steps down, since the write never completes")
     };
     assert_eq!(patience(1_000_000) - patience(1), 15);
 }
 
-/// A leader whose first entry is committed, and of whom one read was asked.
+/// A leader that has committed its no-op, and has one pending read.
 fn leader_of_two() -> Raft {
     let mut raft = follower_of_two(&[1], 1000);
     for _ in 0..100 {
@@ -280,5 +279,5 @@ fn leader_of_two() -> Raft {
             return raft;
         }
     }
-    panic!("it does not lead");
+    panic!("the node did not become leader");
 }

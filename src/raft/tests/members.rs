@@ -1,5 +1,5 @@
-//! Members that come and go in a cluster in a storm: new nodes, disks that are lost and replaced under their
-//! old ids, voters removed, the lead handed over; among all the trouble of `random`.
+//! Membership changes under the faults of `random`: new nodes, disks that are replaced under their old ids, removed voters, and
+//! leadership transfers.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +12,12 @@ use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{ChangeError, Incarnation};
 
-/// A seat's line in a configuration.
+/// A member of a configuration.
 pub(super) fn member(incarnation: Incarnation, role: Role) -> Member {
     Member { disk: incarnation.disk, role, address: Some(address(incarnation.id)) }
 }
 
-/// What a node says that asks for a seat.
+/// A node's join request.
 pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> Joiner {
     let configuration = cluster.members[&id].raft.as_ref().unwrap().configuration();
     let origin = (!configuration.members.is_empty()).then_some(configuration.origin);
@@ -30,7 +30,7 @@ pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> 
     }
 }
 
-/// The second configuration of a log: the first with disks.
+/// Turns a configuration into the first one with disk ids.
 pub(super) fn name_disks(cluster: &Cluster, configuration: &mut Configuration) {
     (configuration.cluster_version, configuration.origin) = (Version::V2, [7; 32]);
     for (id, named) in &mut configuration.members {
@@ -38,7 +38,7 @@ pub(super) fn name_disks(cluster: &Cluster, configuration: &mut Configuration) {
     }
 }
 
-/// Asks a leader for a configuration with these members: a change of voters needs those before them beside.
+/// Requests a change to these members, as a joint configuration if the voters change.
 pub(super) fn ask_for(
     cluster: &mut Cluster,
     leader: NodeId,
@@ -52,7 +52,7 @@ pub(super) fn ask_for(
     raft.change(&next)
 }
 
-/// What may happen to members in a storm.
+/// One random membership event.
 pub(super) fn come_and_go(cluster: &mut Cluster, dice: &mut Dice) {
     let id = NodeId(dice.below(cluster.members.len()) as u64 + 1);
     if dice.per_mille(3) && cluster.members.len() < 7 {
@@ -74,7 +74,7 @@ pub(super) fn come_and_go(cluster: &mut Cluster, dice: &mut Dice) {
     cluster.pump(leader);
 }
 
-/// Whether all that is committed, and whatever is under way, can do without this node's disk.
+/// Whether the committed entries and any change in progress survive the loss of this node's disk.
 fn may_lose(cluster: &Cluster, id: NodeId) -> bool {
     let last = cluster.chosen.last().map_or(Position::ZERO, |entry| entry.position);
     let has_begun = |id: NodeId| cluster.members[&id].disk.last() != Position::ZERO;
@@ -93,7 +93,7 @@ fn may_lose(cluster: &Cluster, id: NodeId) -> bool {
         .all(|configuration| does_without(&configuration) && does_without(&entered(&configuration)))
 }
 
-/// The configuration in which everybody who is to vote does: it may be appended any moment.
+/// The configuration with all joiners promoted, which may be appended at any moment.
 fn entered(configuration: &Configuration) -> Configuration {
     let mut entered = configuration.clone();
     let joining = entered.members.values_mut().filter(|member| matches!(member.role, Role::Joining { .. }));
@@ -101,7 +101,7 @@ fn entered(configuration: &Configuration) -> Configuration {
     entered
 }
 
-/// A node asks for a seat, and people do what the answer tells them to.
+/// Sends a node's join request, and acts on the response as an operator would.
 pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let joiner = AdminRequest::Join(joiner(cluster, id, WantedRole::Vote { replacing: None }));
     let incarnation = cluster.incarnation(id);
@@ -115,7 +115,7 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
         let _under_way = raft.admin_request(&AdminRequest::Revoke([1; 32]));
         return;
     }
-    // Its disk before is lost, and nobody waits until it was silent for long.
+    // The node's previous disk is lost. Remove it without waiting for its timeout.
     if raft.configuration().disk_of(id).is_some_and(|disk| disk != incarnation.disk) {
         let _under_way = raft.admin_request(&AdminRequest::Remove(id));
         return;
@@ -128,7 +128,7 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     }
 }
 
-/// Whether a member's snapshot can fill an empty log: its configuration names disks, where any does.
+/// Whether a node with an empty log accepts this member's snapshot: it must have disk ids once the cluster has them.
 pub(super) fn fills(cluster: &Cluster, id: NodeId) -> bool {
     let cluster_version = |configuration: &Configuration| configuration.cluster_version;
     let in_force =
@@ -137,7 +137,7 @@ pub(super) fn fills(cluster: &Cluster, id: NodeId) -> bool {
         || in_force.has_static_membership()
 }
 
-/// Whether everybody votes, and nobody is on the way out.
+/// Whether all nodes are voters, and no configuration is joint.
 pub(super) fn all_vote(cluster: &Cluster) -> bool {
     let configurations =
         cluster.members.values().filter_map(|member| member.raft.as_ref()).map(|raft| raft.configuration());

@@ -1,4 +1,4 @@
-//! Tests of the core: a cluster of real cores in a made-up world, told as scripts and shaken at random.
+//! Tests of the core: real cores with a simulated network and disks, driven by scripts and by random faults.
 #![allow(clippy::disallowed_methods, reason = "scripts are files, and a seed may come from the environment")]
 
 mod admin;

@@ -98,7 +98,7 @@ fn core() -> Raft {
     Raft::new(config(NodeId(1)), Restored { membership, ..Restored::default() }).unwrap()
 }
 
-/// One random call, then everything that is ready, synced at once more often than not.
+/// Makes one random call and carries out the resulting work. Most batches are synced at once.
 fn one_step(raft: &mut Raft, dice: &mut Dice, term: u64) {
     for _ in 0..dice.below(4) {
         raft.tick();
@@ -127,7 +127,7 @@ fn noise_never_breaks_a_core() {
     let mut raft = core();
     let mut roles = std::collections::BTreeSet::new();
     for message in 0..MESSAGES {
-        // Terms at the edge end the story; begin another.
+        // A very high term stops all progress, so start over with a new core.
         let term = raft.status().term.0;
         if term > 1_000 || message % 500 == 0 {
             raft = core();
@@ -137,5 +137,5 @@ fn noise_never_breaks_a_core() {
         roles.insert(format!("{:?}", raft.status().role));
         raft.on_durable(BatchNumber(dice.number()));
     }
-    assert_eq!(roles.len(), 4, "only {roles:?} were shaken");
+    assert_eq!(roles.len(), 4, "only {roles:?} were reached");
 }

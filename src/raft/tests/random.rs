@@ -1,6 +1,6 @@
-//! A cluster under a storm: messages lost, doubled and late, links cut, nodes crashed with half a batch on
-//! disk, slow syncs, tiny windows, logs and heaps, snapshots, proposals and reads. The cluster's checks
-//! watch; when the storm is over, everything must come to rest, equal everywhere.
+//! A cluster under random faults: lost, duplicated and late messages, partitions, crashes in the middle of a batch, slow syncs,
+//! tiny windows and logs, snapshots, proposals and reads. Safety is checked at every step. After the faults, all members must
+//! converge.
 //!
 //! `RAFTMAP_SEED=17 cargo test --lib raft::tests::random` runs one world again.
 
@@ -19,7 +19,7 @@ const LARGEST: u64 = 130;
 /// The highest bound of a log; in half of the worlds every other member's is lower.
 const LOG_BYTES: u64 = 1_000;
 
-/// Names the world that a panic came from.
+/// Prints the seed if the test panics.
 struct Named(u64);
 
 impl Drop for Named {
@@ -36,7 +36,7 @@ fn a_cluster_in_a_storm_keeps_its_promises_and_recovers() {
     each_world(|seed| drop(storm(seed, false, Version::V2)));
 }
 
-/// Disks are lost and replaced, nodes come, voters go, and the lead is handed over.
+/// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred.
 #[test]
 fn members_come_and_go_in_a_storm() {
     each_world(|seed| drop(storm(seed, true, Version::V2)));
@@ -58,7 +58,7 @@ fn each_world(world: impl FnMut(u64)) {
         return [seed.parse().unwrap()].into_iter().for_each(world);
     }
     let worlds = std::env::var("RAFTMAP_SEEDS").map_or(WORLDS, |worlds| worlds.parse().unwrap());
-    assert!(worlds > 0, "no seed, no test");
+    assert!(worlds > 0, "at least one seed must run");
     (0..worlds).for_each(world);
 }
 
@@ -113,7 +113,7 @@ fn any_member(cluster: &Cluster, dice: &mut Dice) -> NodeId {
     NodeId(dice.below(cluster.members.len()) as u64 + 1)
 }
 
-/// What goes wrong, in some worlds more often than in others.
+/// Injects random faults, at a rate that depends on the seed.
 fn disturb(cluster: &mut Cluster, dice: &mut Dice, trouble: usize) {
     let id = any_member(cluster, dice);
     if dice.per_mille(4 * trouble) {
@@ -143,7 +143,7 @@ fn disturb(cluster: &mut Cluster, dice: &mut Dice, trouble: usize) {
     }
 }
 
-/// The log stays below its bound and one largest entry; no-ops of new leaders are exempt, and configurations.
+/// The log stays below its bound plus one largest entry. No-ops and configurations are exempt.
 fn check_bound(cluster: &Cluster) {
     for raft in cluster.members.values().filter_map(|member| member.raft.as_ref()) {
         if raft.core.config.log_bytes_max.is_none() {
@@ -162,7 +162,7 @@ fn check_bound(cluster: &Cluster) {
     }
 }
 
-/// What members and their clients do.
+/// One random step of normal operation.
 fn live(cluster: &mut Cluster, dice: &mut Dice, step: usize, lost: usize) {
     let id = any_member(cluster, dice);
     if dice.per_mille(400) {
@@ -207,7 +207,7 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
     cluster.pump(id);
 }
 
-/// What is durable counts as sealed at once, so that the heap gives up what it can.
+/// Seals all durable entries at once, so that as many as possible are evicted.
 fn seal(cluster: &mut Cluster, id: NodeId) {
     let last = cluster.members[&id].disk.last().index;
     if let Some(raft) = cluster.raft(id) {
@@ -216,7 +216,7 @@ fn seal(cluster: &mut Cluster, id: NodeId) {
     }
 }
 
-/// The hosts' part of snapshots: whatever a leader asked for, some time after.
+/// Plays the hosts' part: sends the requested snapshots after a random delay.
 fn carry_snapshots(cluster: &mut Cluster, dice: &mut Dice) {
     let Some(from) = cluster.leader() else { return };
     let Some(raft) = cluster.raft(from) else { return };
@@ -258,7 +258,7 @@ fn deliver_one(cluster: &mut Cluster, dice: &mut Dice, lost: usize) {
     cluster.deliver(envelope);
 }
 
-/// No more faults: a leader comes, takes a command, and everybody ends up with the same.
+/// Ends all faults, and waits until a leader commits a command and all members converge.
 fn calm(cluster: &mut Cluster, changes: bool) {
     cluster.cut.clear();
     for id in cluster.ids() {
@@ -285,7 +285,7 @@ fn calm(cluster: &mut Cluster, changes: bool) {
         if let Some(leader) = cluster.leader().filter(|_| changes) {
             cluster.ids().into_iter().for_each(|id| members::report(cluster, leader, id));
         }
-        // Each change waits for what was proposed before it.
+        // A change waits until the earlier proposals are committed.
         if let Some(leader) = cluster.leader().filter(|leader| !changes || is_idle(cluster, *leader)) {
             proposed |= cluster.raft(leader).is_some_and(|raft| raft.propose(entry::command(b"end")).is_ok());
             cluster.pump(leader);
@@ -300,7 +300,7 @@ fn calm(cluster: &mut Cluster, changes: bool) {
         cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.configuration());
     let configurations: Vec<_> =
         configurations.map(|configuration| super::trace::describe_configuration(configuration)).collect();
-    panic!("no rest after the storm: {configurations:?} {states:#?}");
+    panic!("the cluster did not converge: {configurations:?} {states:#?}");
 }
 
 fn is_idle(cluster: &Cluster, leader: NodeId) -> bool {
@@ -313,7 +313,7 @@ fn has_settled(cluster: &Cluster) -> bool {
         cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.status()).collect();
     let leads = statuses.iter().filter(|status| status.role == RoleKind::Leader).count() == 1;
     let commits: Vec<_> = statuses.iter().map(|status| status.committed).collect();
-    // Each round proposes once more, so a follower may be one behind, but not behind the first.
+    // Each round proposes once more, so a follower may lag by one entry.
     let spread = commits.iter().max().map_or(0, |max| max.0) - commits.iter().min().map_or(0, |min| min.0);
     let reads = cluster.members.values().all(|member| member.reads.is_empty());
     leads && spread <= 1 && reads

@@ -1,5 +1,4 @@
-//! Golden scripts: commands, then the trace they give. `UPDATE=1 cargo test --lib raft` rewrites the
-//! traces; read the diff before you believe it.
+//! Golden scripts: commands, then their expected trace. `UPDATE=1 cargo test --lib raft` rewrites the traces; review the diff.
 //!
 //! A script is blocks of commands, a line `----`, and the trace up to the next empty line. `#` begins a
 //! comment. A line of trace is a message that arrived (`->`) or was lost (`-x`), or something a core asked of
@@ -94,7 +93,7 @@ pub(super) fn run(name: &str) {
     }
 }
 
-/// The words of a command: what stands alone, and `key=value`.
+/// The arguments of a command: positional, and `key=value`.
 struct Words<'a> {
     plain: Vec<&'a str>,
     named: BTreeMap<&'a str, &'a str>,
@@ -108,7 +107,7 @@ impl<'a> Words<'a> {
     }
 
     fn get(&self, at: usize) -> &'a str {
-        self.plain.get(at).unwrap_or_else(|| panic!("a word is missing: {:?}", self.plain))
+        self.plain.get(at).unwrap_or_else(|| panic!("an argument is missing: {:?}", self.plain))
     }
 
     fn count(&self, at: usize) -> usize {
@@ -119,7 +118,7 @@ impl<'a> Words<'a> {
         self.named.get(name).map_or(0, |value| value.parse().unwrap())
     }
 
-    /// The newest level that somebody understands.
+    /// The protocol version that a node announces.
     fn max_protocol(&self) -> Version {
         Version(self.named.get("speaks").map_or(2, |cluster_version| cluster_version.parse().unwrap()))
     }
@@ -336,8 +335,8 @@ fn propose(cluster: &mut Cluster, words: &Words<'_>) {
     cluster.pump(id);
 }
 
-/// `change n1 disks` names the disks of the first voters; `n4?` is to vote, `n4?n3` instead of another,
-/// `(n4)` never; `-n3` goes.
+/// `change n1 disks` records the initial voters' disk ids. `n4?` adds a joiner, `n4?n3` one that replaces n3, and `(n4)` a
+/// learner. `-n3` removes a member.
 fn change(cluster: &mut Cluster, words: &Words<'_>) {
     let id = node(words.get(1));
     let mut next = (**cluster.raft(id).unwrap().configuration()).clone();
@@ -422,7 +421,7 @@ fn transfer_leadership(cluster: &mut Cluster, envelope: Envelope, arrives: bool)
     }
 }
 
-/// Delivers or drops what is on a link.
+/// Delivers or drops the messages on a link.
 fn pass(cluster: &mut Cluster, words: &Words<'_>, arrives: bool) {
     let (from, to) = link(words.get(1));
     cluster.pump(from);
@@ -445,10 +444,10 @@ fn cut(cluster: &mut Cluster, words: &Words<'_>) {
     }
 }
 
-/// Takes away what was durable: a disk that lies.
+/// Makes a disk lose synced data.
 fn lose(cluster: &mut Cluster, words: &Words<'_>) {
     let member = cluster.member(node(words.get(1)));
-    assert!(member.raft.is_none(), "crash it first");
+    assert!(member.raft.is_none(), "crash the node first");
     let keep = words.count(2) - member.disk.base().index.0 as usize;
     member.disk.log.truncate(keep);
     if let Some(term) = words.named.get("term") {
@@ -462,7 +461,7 @@ fn transfer(cluster: &mut Cluster, words: &Words<'_>) {
     let snapshot = cluster.member(from).disk.snapshot.unwrap();
     let sender = cluster.raft(from).unwrap();
     let term = sender.status().term;
-    assert!(sender.sends_snapshot(), "a transfer that nobody asked for");
+    assert!(sender.sends_snapshot(), "the leader has not requested a transfer");
     let result = if words.has("fail") { Err(()) } else { Ok(snapshot) };
     if words.has("early") {
         cluster.install(from, to, term, snapshot);

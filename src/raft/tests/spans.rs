@@ -1,4 +1,4 @@
-//! Entries that span several indexes, and the cluster version that allows them. `random` has them in a storm.
+//! Entries that span several indexes, and the cluster version that allows them. `random` tests them under faults.
 
 use raftmap_storage::types::{Entry, Index, NodeId, Position};
 

@@ -1,4 +1,4 @@
-//! The words in which a script's trace tells what a core said and asked for.
+//! Formats a core's messages and work as lines of a script's trace.
 
 use std::fmt::Write as _;
 
@@ -63,7 +63,7 @@ fn describe_entries(entries: &[Entry]) -> String {
     entries.iter().map(describe_entry).collect::<Vec<_>>().join(" ")
 }
 
-/// Voters, others, and behind a bar the voters that are on their way out: `n1 n2 n4? | n1 n2 n3`.
+/// The members, and after a bar the outgoing voters: `n1 n2 n4? | n1 n2 n3`.
 pub(super) fn describe_configuration(configuration: &Configuration) -> String {
     let member = |(id, member): (&NodeId, &Member)| match member.role {
         Role::Voter => format!("n{id}"),
@@ -95,7 +95,7 @@ fn describe_entry(entry: &Entry) -> String {
 }
 
 impl Cluster {
-    /// What a `Ready` asks of its host, except for the messages: those are told when they arrive.
+    /// Traces the work in a `Ready`. Messages are traced when they arrive.
     pub(super) fn tell(&mut self, id: NodeId, ready: &Ready) {
         if let Some((_, batch)) = &ready.batch {
             let mut line = format!("n{id} writes");

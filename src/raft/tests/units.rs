@@ -1,4 +1,4 @@
-//! The parts by themselves, at their edges.
+//! The core's parts in isolation, at their edge cases.
 
 mod disk;
 mod log;
@@ -42,7 +42,7 @@ fn log(terms: &[u64], tail: usize) -> Log {
     log
 }
 
-/// Gives what it is told to give.
+/// A store that returns the given entries.
 struct Store(Vec<Entry>);
 
 impl EvictedEntries for Store {
@@ -66,7 +66,7 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 #[test]
 fn reads_share_rounds_and_are_confirmed_once() {
     let mut reads = Reads::default();
-    assert!(!reads.begin(Index(1)), "nobody waits");
+    assert!(!reads.begin(Index(1)), "no read is waiting");
     reads.add(ReadId(1));
     reads.add(ReadId(2));
     assert!(reads.begin(Index(7)));
@@ -157,7 +157,7 @@ fn a_failed_read_loses_nothing() {
     assert!(raft.ready(&mut NoStore).is_err());
     assert!(raft.has_ready());
     assert_eq!(indexes(&raft.ready(&mut store).unwrap().committed), [1, 2, 3]);
-    assert_eq!(indexes(&raft.ready(&mut NoStore).unwrap().committed), [4], "its own is on the heap");
+    assert_eq!(indexes(&raft.ready(&mut NoStore).unwrap().committed), [4], "the no-op is in memory");
     assert!(!raft.has_ready());
 }
 
@@ -166,7 +166,7 @@ pub(super) fn follower_of_two(terms: &[u64], tail_bytes: usize) -> Raft {
     Raft::new(Config { tail_bytes, ..config(NodeId(1)) }, restored).unwrap()
 }
 
-/// Everything that leaves until its disk has caught up.
+/// Syncs every batch, and returns all messages that the core sends.
 pub(super) fn said(raft: &mut Raft) -> Vec<Outbound> {
     let mut said = Vec::new();
     while raft.has_ready() {
@@ -220,7 +220,11 @@ fn what_is_cut_before_it_is_written_is_not_acknowledged() {
     let said: Vec<_> = said.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
     let accepted =
         |matched| Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
-    assert_eq!(said, [(2, &accepted(1)), (3, &accepted(2))], "what was not cut stays said");
+    assert_eq!(
+        said,
+        [(2, &accepted(1)), (3, &accepted(2))],
+        "the acknowledgement of the remaining entry is kept"
+    );
 }
 
 /// Entries that a snapshot replaced before they were written are not acknowledged.
@@ -256,8 +260,8 @@ fn an_append_does_not_join_the_batch_that_drops_the_log() {
     assert_eq!(batch.snapshot, Some(SnapshotMark { snapshot, reset: true }));
     assert_eq!(batch.entries, []);
     raft.on_durable(number);
-    assert_eq!(said(&mut raft).len(), 1, "the append is not acknowledged: it was not taken");
-    // Sent again, it has its place.
+    assert_eq!(said(&mut raft).len(), 1, "the ignored append is not acknowledged");
+    // The resent append is accepted.
     from_leader(&mut raft, 2, append);
     assert_eq!(indexes(&raft.ready(&mut NoStore).unwrap().batch.unwrap().1.entries), [10]);
 }
@@ -291,7 +295,7 @@ fn an_own_snapshot_that_a_reset_overtook_is_ignored() {
     let newer = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
     from_leader(&mut raft, 2, Body::InstallSnapshot { snapshot: newer, configuration });
-    // It was being written when the other arrived, and is of a log that is gone.
+    // This snapshot was being written when the leader's arrived, and belongs to the dropped log.
     raft.snapshot_published(SnapshotId { position: Position::new(3, 1), length: 1, digest: [0; 32] });
     let (_, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
     assert_eq!(batch.snapshot, Some(SnapshotMark { snapshot: newer, reset: true }));
@@ -327,7 +331,7 @@ fn a_snapshot_that_was_handed_over_is_awaited_for_a_while() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     assert!(!peer.awaits_snapshot(0, 50));
     peer.snapshot_asked(Index(0));
-    assert!(peer.awaits_snapshot(1_000, 50), "the host reports what becomes of it");
+    assert!(peer.awaits_snapshot(1_000, 50), "the host will report the result");
     peer.snapshot_reported(Ok(Index(5)), 100);
     assert!(peer.awaits_snapshot(150, 50));
     assert!(!peer.awaits_snapshot(151, 50));
@@ -353,7 +357,7 @@ fn a_snapshot_that_fails_again_and_again_is_tried_less_often() {
     assert_eq!(fail(&mut peer), Some(10));
 }
 
-/// Or each snapshot would be too old when it is there, as long as enough is written.
+/// Otherwise, under enough write load, each snapshot would be outdated on arrival.
 #[test]
 fn while_an_empty_log_is_filled_what_it_needs_next_is_kept() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
@@ -365,5 +369,5 @@ fn while_an_empty_log_is_filled_what_it_needs_next_is_kept() {
         assert_eq!((peer.awaits(), peer.heard_lately()), (Some(Index(6)), false));
     }
     (0..4).for_each(|_| peer.looked_at());
-    assert_eq!(peer.awaits(), None, "it has gone");
+    assert_eq!(peer.awaits(), None, "the follower has timed out");
 }

@@ -1,4 +1,4 @@
-//! Setting aside, cut off at each call.
+//! Quarantines, interrupted at each call.
 
 use std::collections::BTreeMap;
 
@@ -24,7 +24,7 @@ fn open<F: Fs>(fs: &F, dir: &Path) -> Result<DiskId, OpenError> {
     Ok(recovered.disk_id)
 }
 
-/// What is in the directory, or in one below it, but for the lock.
+/// The files of a directory, except the lock.
 fn files(fs: &ModelFs, dir: &Path) -> Files {
     let inside = fs.files().into_iter().filter(|path| path.parent() == Some(dir) && !path.ends_with("LOCK"));
     inside
@@ -32,7 +32,7 @@ fn files(fs: &ModelFs, dir: &Path) -> Files {
         .collect()
 }
 
-/// A log, and the same with a damaged header.
+/// Creates a log and damages a segment header. Returns the files.
 fn damage(fs: &ModelFs) -> Files {
     open(fs, Path::new(DIR)).unwrap();
     boots::count(fs, Path::new(DIR)).unwrap();
@@ -41,8 +41,8 @@ fn damage(fs: &ModelFs) -> Files {
     files(fs, Path::new(DIR))
 }
 
-/// Wherever it is cut off: the directory is what it was, or a new one with all of the old files aside. And what was aside
-/// before stays until the newer files are.
+/// After a crash at any call, the directory is unchanged, or is a new one with all old files quarantined. The files of an earlier
+/// quarantine stay until the new one is complete.
 #[test]
 fn a_damaged_directory_is_where_it_was_or_wholly_aside() {
     let (fs, dir, aside) = (ModelFs::new(1), Path::new(DIR), Path::new("/data/damaged"));
@@ -78,7 +78,7 @@ fn a_damaged_directory_is_where_it_was_or_wholly_aside() {
         }
     }
     assert!(outcomes.iter().all(|count| *count > 0), "{outcomes:?}");
-    // Nothing is left to set aside, and that is no reason to let go of what is.
+    // A quarantine of an empty directory must not delete the earlier quarantine.
     set_aside(&fs, dir).unwrap();
     assert_eq!(files(&fs, aside), second);
     clear_aside(&fs, dir).unwrap();
@@ -93,7 +93,7 @@ fn real_files_are_set_aside_and_cleared() {
     let disk = open(&fs, dir).unwrap();
     let left = fs.available_space(dir).unwrap();
     set_aside(&fs, dir).unwrap();
-    assert_eq!(fs.available_space(dir).unwrap(), left, "the bound counts them");
+    assert_eq!(fs.available_space(dir).unwrap(), left, "quarantined files count towards the quota");
     assert_ne!(open(&fs, dir).unwrap(), disk);
     let there = crate::verify(OsFs, &dir.join(DAMAGED), |_| {}).unwrap();
     assert_eq!(there.hard_state.term, Term(1));

@@ -1,4 +1,4 @@
-//! The model disk's own rules: a disk that forgives too much would let every other test pass.
+//! Tests of the model disk itself: a model that is too forgiving would let every other test pass.
 
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
@@ -249,7 +249,7 @@ fn a_lock_is_held_until_dropped_or_killed() {
     let fs = disk(0);
     let lock = |fs: &ModelFs| fs.claim(Path::new(DIR), Claim::Write);
     let held = lock(&fs).unwrap();
-    // Whatever becomes of the file.
+    // The lock holds even if its file is deleted.
     fs.remove(&at("LOCK")).unwrap();
     assert!(matches!(lock(&fs), Err(LockError::Held { pid: Some(_) })));
     assert!(lock(&fs.kill()).is_ok());
@@ -322,7 +322,7 @@ fn a_lying_sync_loses_sectors_that_nobody_misses_before_the_cache_is_gone() {
         fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncLied(seed), lasting: false });
         write(&fs, &[2; 8 * SECTOR], 0).sync_data().unwrap();
         assert_eq!(fs.take_injected_faults(), [(Op::SyncData, Effect::SyncLied(seed))]);
-        assert_eq!(first_bytes(&fs.kill()), [2; 8], "the cache has them");
+        assert_eq!(first_bytes(&fs.kill()), [2; 8], "the cache still has the sectors");
         first_bytes(&fs.cut(Cut::LoseAll))
     };
     let found: BTreeSet<Vec<u8>> = (0..20).map(lied).collect();
@@ -330,7 +330,7 @@ fn a_lying_sync_loses_sectors_that_nobody_misses_before_the_cache_is_gone() {
     let fs = disk(SECTOR);
     fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncLied(0), lasting: false });
     write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
-    // Another write takes the page along, and this time it is true.
+    // A later write to the page persists the lost sectors too, if its sync is honest.
     write(&fs, &[3; SECTOR], 0).sync_data().unwrap();
     assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [3]);
 }
@@ -352,11 +352,11 @@ fn a_stray_sector_lands_elsewhere_and_its_place_stays_old() {
     };
     for seed in 0..40 {
         let (a, in_b) = strayed(seed);
-        assert_eq!(a[3], 1, "seed {seed}: the place it was meant for");
+        assert_eq!(a[3], 1, "seed {seed}: the intended sector is unchanged");
         assert!(a.iter().filter(|byte| **byte == 2).count() + usize::from(in_b) <= 1);
     }
     assert!((0..40).any(|seed| strayed(seed).1), "in the other file");
-    assert!((0..40).any(|seed| strayed(seed).0.contains(&2)), "in its own");
+    assert!((0..40).any(|seed| strayed(seed).0.contains(&2)), "in the same file");
 }
 
 #[test]
@@ -369,7 +369,7 @@ fn rot_is_seen_when_the_cache_is_gone() {
     assert_eq!(first_bytes(&fs.cut(Cut::KeepAll)), [1, 3]);
     let evicted = (0..20).map(|_| first_bytes(&fs.kill_and_evict()));
     assert!(evicted.into_iter().any(|bytes| bytes == [1, 3]));
-    // What is written over it is sound again.
+    // Overwriting the sector repairs it.
     write(&fs, &[5; SECTOR], SECTOR as u64).sync_data().unwrap();
     assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [1, 5]);
 }

@@ -285,7 +285,7 @@ mod tests {
         assert!(matches!(dir.claim(temp.path(), Claim::Write), Err(LockError::Held { .. })));
     }
 
-    /// What a fork gives the child: other descriptors of the same open files.
+    /// Simulates a fork: other descriptors of the same open files.
     fn forked(lock: &OsLock) -> Vec<LockedFile> {
         let inherit =
             |locked: &LockedFile| LockedFile { file: locked.file.try_clone().unwrap(), pid: locked.pid + 1 };

@@ -150,7 +150,7 @@ mod tests {
         }
     }
 
-    /// A log that goes on in its next segment may find no other one free.
+    /// At a segment rotation the process may have no free descriptor.
     #[test]
     fn positioned_reads_go_through_the_descriptor_that_was_open() {
         let file = tempfile::tempfile().unwrap();
@@ -171,13 +171,13 @@ mod tests {
         assert!(named.reopen().is_none());
     }
 
-    /// Touching the map there would end this process.
+    /// Touching the truncated range of the map would kill this process.
     #[test]
     fn a_file_that_was_cut_short_is_an_error_and_no_signal() {
         let (file, maps) = both(20_000);
         let earlier: Vec<Bytes> = maps.iter().map(|map| map.read(16_384, 2).unwrap()).collect();
         file.set_len(5_000).unwrap();
-        assert_eq!(earlier, [[0, 1].as_slice(); 2], "what was read before stays readable");
+        assert_eq!(earlier, [[0, 1].as_slice(); 2], "bytes that were read before stay readable");
         for map in maps {
             assert_eq!(map.read(0, 100).unwrap().len(), 100);
             assert!(map.read(10_000, 100).is_err());

@@ -1,4 +1,4 @@
-//! The bytes of every kind of frame, and what does not pass for one.
+//! The encoding of every kind of frame, and the bytes that must not pass for a frame.
 
 use super::*;
 use crate::types::DiskId;
@@ -190,7 +190,7 @@ fn a_sound_frame_that_makes_no_sense_is_an_error() {
     for (kind, payload) in [(2, &[0; 16][..]), (6, &[]), (7, &[0; 8])] {
         assert!(frame(kind, payload).record().is_ok(), "kind {kind}");
         let elsewhere = Frame { position: Position::new(1, 1), ..frame(kind, payload) };
-        assert!(elsewhere.record().is_err(), "kind {kind} that speaks of an entry");
+        assert!(elsewhere.record().is_err(), "kind {kind} with an entry's position");
     }
 }
 
@@ -209,8 +209,7 @@ fn the_highest_promise_is_found_at_any_place() {
     assert_eq!(highest_durable_lsn(&seed, &file, 8192), None);
 }
 
-/// A payload may hold anything, and one in 2^32 of its places passes for a header: a torn one must not look
-/// like damage.
+/// A payload may hold any bytes, and one in 2^32 of its offsets passes for a header. A torn payload must not look like damage.
 #[test]
 fn a_promise_of_what_lies_behind_it_is_none() {
     let header = header();

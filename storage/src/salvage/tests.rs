@@ -1,4 +1,4 @@
-//! Logs with holes.
+//! Salvage of damaged logs.
 
 use super::*;
 use crate::model::ModelFs;
@@ -63,7 +63,7 @@ fn a_sound_log_is_read_to_its_end() {
     assert!(matches!(salvage(fs, Path::new(DIR), 0), Err(OpenError::InUse { .. })));
 }
 
-/// Whatever byte is damaged: few entries are lost, and one that was replaced by such is not taken for what replaced it.
+/// Any damaged byte loses only a few entries, and an overwritten entry is not returned in place of its lost replacement.
 #[test]
 fn damage_takes_what_it_hits() {
     let fs = log();
@@ -77,7 +77,7 @@ fn damage_takes_what_it_hits() {
                     let pieces = [*index, 100].map(|index| found.place(Index(index)).unwrap().1);
                     assert!(
                         pieces[0] != pieces[1],
-                        "{path:?} at {byte}: {index} was replaced, and nobody knows"
+                        "{path:?} at {byte}: the overwritten entry {index} passes for current"
                     );
                     false
                 }

@@ -313,7 +313,7 @@ mod tests {
         encode_header(&header, roster)
     }
 
-    /// Sealed anew, so that only what is said is wrong.
+    /// Changes a field and fixes the checksum, so that only the value is wrong.
     fn resealed(mut bytes: Vec<u8>, at: usize, value: &[u8]) -> Vec<u8> {
         bytes[at..at + value.len()].copy_from_slice(value);
         bytes.truncate(bytes.len() - CRC);

@@ -53,7 +53,7 @@ fn read(fs: &ModelFs, id: &SnapshotId) -> Result<Vec<u8>, SnapshotError> {
     Ok(content)
 }
 
-/// Where a damaged file was found damaged.
+/// The offset at which verification reports damage.
 fn damaged_at(fs: &ModelFs, id: &SnapshotId) -> u64 {
     match verify(fs, Path::new(DIR), id) {
         Err(SnapshotError::Damaged { path: found, offset, .. }) => {
@@ -269,7 +269,7 @@ fn a_forged_file_with_sound_checksums_fails_its_digest() {
     assert_eq!(damaged_at(&fs, &id), id.length - TRAILER as u64);
 }
 
-/// Both lengths in the trailer are the file's, whatever the trailer's own checksum says.
+/// Both lengths in the trailer must match the file, even if the trailer's checksum is valid.
 #[test]
 fn a_forged_trailer_with_other_lengths_is_found() {
     let trailer = |id: &SnapshotId| Trailer { content: 7, length: id.length, digest: id.digest };
@@ -293,7 +293,7 @@ fn a_forged_trailer_with_other_lengths_is_found() {
     }
 }
 
-/// As without a free file descriptor. What failed later may have left anything.
+/// For instance without a free file descriptor. After a later failure the state of the disk is unknown.
 #[test]
 fn what_could_not_even_be_begun_may_be_tried_again() {
     for (op, is_final) in [(Op::Temp, false), (Op::Open, false), (Op::SyncData, true), (Op::Persist, true)] {
@@ -369,8 +369,7 @@ fn publishing_syncs_then_renames_then_syncs_the_directory() {
     assert_eq!(order, expected);
 }
 
-/// A file that bears a snapshot's name is whole after any power cut at any moment, and is there once publish
-/// is done.
+/// After a power cut at any moment, a file under a snapshot's name is complete. It exists once `publish` has returned.
 #[test]
 fn a_named_file_is_whole_after_any_crash() {
     let fs = disk();
@@ -381,7 +380,7 @@ fn a_named_file_is_whole_after_any_crash() {
         for after in photo.cuts(256, call).chain([photo.kill()]) {
             match verify(&after, Path::new(DIR), &id) {
                 Ok(_) => {}
-                Err(SnapshotError::Missing { .. }) => assert!(call < done, "published and gone"),
+                Err(SnapshotError::Missing { .. }) => assert!(call < done, "the published file is missing"),
                 Err(error) => panic!("after call {call}: {error}"),
             }
         }
@@ -577,7 +576,7 @@ fn content_is_read_back_while_it_arrives_and_the_digest_still_decides() {
     let (theirs, content) = (disk(), pattern(3 * CHUNK + 5));
     let id = write(&theirs, &content).unwrap();
     let file = theirs.peek(&path()).unwrap();
-    // Sound chunks of another snapshot, before the announced trailer.
+    // Intact chunks of another snapshot, before the announced trailer.
     let other = disk();
     write(&other, &vec![0; content.len()]).unwrap();
     let mixed =
@@ -591,7 +590,10 @@ fn content_is_read_back_while_it_arrives_and_the_digest_still_decides() {
                 while let Some(chunk) = receiver.read_back().unwrap() {
                     back.extend_from_slice(chunk);
                 }
-                assert!(receiver.offset() as usize - back.len() < CHUNK + 200, "it keeps up");
+                assert!(
+                    receiver.offset() as usize - back.len() < CHUNK + 200,
+                    "reading back lags by at most a chunk"
+                );
             }
             assert_eq!([back == content, receiver.publish().is_ok()], [*bytes == file; 2], "{piece}");
         }

@@ -193,7 +193,7 @@ fn the_hits_and_misses_of_all_threads_are_counted() {
     let (dir, name) = (directory(BLOCK_BYTES), TableName { after: 0, through: 1 });
     let table = write(&dir, name, &[(b"key".to_vec(), (Some(vec![1]), 1))].into());
     let get = |access| table.get(Part::Pairs, b"key", access).is_ok();
-    assert!(!get(Access::Cached) && dir.cache().lookups() == Lookups::default(), "it will be repeated");
+    assert!(!get(Access::Cached) && dir.cache().lookups() == Lookups::default(), "the read will be repeated");
     assert!(get(Access::Blocking));
     std::thread::scope(|scope| (0..20).for_each(|_| _ = scope.spawn(|| assert!(get(Access::Cached)))));
     assert_eq!(dir.cache().lookups(), Lookups { data_hits: 20, data_misses: 1, ..Lookups::default() });

@@ -14,7 +14,7 @@ struct Counts {
     dir_syncs: AtomicU64,
 }
 
-/// Counts the calls on files that have their name; what happens to temporary ones is the chores' business.
+/// Counts the calls on files under their final names. Temporary files belong to the chores.
 #[derive(Clone, Debug, Default)]
 struct CountingFs {
     inner: OsFs,
@@ -97,9 +97,9 @@ fn one_write_and_one_fdatasync_a_batch_rotation_included() {
         let synced = log.sync().unwrap();
         assert_eq!(synced.through, Some(batch));
         assert_eq!(count(&fs.counts.syncs), 1, "batch {batch}");
-        // The batch, and behind its sync the witness: SYNCED, or OPEN in the next segment.
+        // The batch, and after its sync the witness: SYNCED, or OPEN in the next segment.
         assert_eq!(count(&fs.counts.writes), 2, "batch {batch}");
-        // NODE is written anew once, for the first entry that is kept.
+        // NODE is rewritten once, for the first kept entry.
         assert_eq!(count(&fs.counts.dir_syncs), u64::from(batch == 8), "batch {batch}");
         log.chores();
         // A named file is never written or synced by a chore; the directory is.

@@ -1,9 +1,9 @@
-//! Damage to bytes that were synced: found, named, and left as it is.
+//! Damage to synced bytes is detected, reported with its location, and left unchanged.
 
 use super::*;
 use crate::Damage;
 
-/// A log of four segments, a snapshot, everything acknowledged and quiet; and its end.
+/// An idle log of four segments and a snapshot, all acknowledged. Also returns its entries.
 fn sound() -> (ModelFs, Vec<Entry>) {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
@@ -31,7 +31,7 @@ fn refusal(fs: &ModelFs) -> Damage {
         Err(OpenError::Damaged(damage)) => {
             let text = OpenError::Damaged(damage.clone()).to_string();
             assert!(text.contains("do not empty it"), "{text}");
-            assert_eq!(offline.unwrap_err().to_string(), text, "offline and online say the same");
+            assert_eq!(offline.unwrap_err().to_string(), text, "the offline check and the open agree");
             damage
         }
         other => panic!("{other:?}, and offline {offline:?}"),
@@ -48,14 +48,14 @@ fn a_flipped_bit_is_named_or_changes_nothing() {
     for id in segments(&fs) {
         let path = segment(id);
         let len = fs.peek(&path).unwrap().len();
-        // Every byte, one of its bits; all bits of all bytes are the crash explorer's work.
+        // One bit of every byte. `tests/crash` flips all bits.
         for byte in (0..len).step_by(7) {
             let fs = fs.kill();
             assert!(fs.flip(&path, byte, (byte % 8) as u8));
             match open_model(&fs) {
                 Ok(log) => {
                     assert_eq!(log.all(), expected, "segment {id} byte {byte}");
-                    // In the last witness, or where nothing was ever written.
+                    // The bit is in the last witness, or in space that was never written.
                     let unused = byte as u64 >= end_of(id) + crate::record::SYNCED_LEN;
                     assert!(
                         unused || (id, byte as u64) >= (end.0, end.1),
@@ -89,7 +89,7 @@ fn a_damaged_payload_still_tells_its_entry() {
     assert_eq!(damage.entry, Some(Position::new(40, 1)));
     let before = fs.peek(&segment(2)).unwrap();
     let _ = refusal(&fs);
-    assert_eq!(fs.peek(&segment(2)).unwrap(), before, "left as it is");
+    assert_eq!(fs.peek(&segment(2)).unwrap(), before, "the damaged file is unchanged");
 }
 
 #[test]
@@ -147,17 +147,17 @@ fn a_missing_segment_is_found() {
             continue;
         }
         let damage = refusal(&fs);
-        // Of the oldest one's end nothing is known but that its successor needs it.
+        // A missing oldest segment shows only because its successor needs it.
         assert_eq!(damage.path, segment(id), "{damage}");
     }
 }
 
-/// The snapshot by which a log may begin in its last segment is marked behind that segment's first frames.
-/// Damage up to there is named where it is, not the older segments, which were purged for that mark.
+/// The snapshot record that lets a log begin in its last segment follows that segment's first frames. Damage in those frames is
+/// reported there, and not as a loss of the purged older segments.
 #[test]
 fn damage_before_the_mark_by_which_the_log_begins_is_named() {
     let fs = ModelFs::new(1);
-    // So large that a mark stays in the segment it was written to.
+    // Large enough that a snapshot record causes no rotation.
     let options = Options { segment_bytes: 16_384, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();
     log.hard_state(1, Some(1));
@@ -231,7 +231,7 @@ fn a_foreign_segment_is_found() {
 #[test]
 fn frames_of_another_place_do_not_pass() {
     let (fs, _) = sound();
-    // An entry's frame copied over the next one's place, in the same file; then one from another file.
+    // Copies an entry's frame over the next frame of its file, and then a frame from another file.
     let at: Vec<u64> = frames(&fs).iter().filter(|f| f.0 == 1 && f.2 == "ENTRY").map(|f| f.1).collect();
     let (from, to) = (at[3] as usize, at[4] as usize);
     let copied = fs.kill();
@@ -327,8 +327,7 @@ fn looking_changes_nothing() {
     assert!(matches!(crate::verify(empty, Path::new(DIR), |_| {}), Err(OpenError::Empty { .. })));
 }
 
-/// A crash may leave a snapshot that the log does not refer to yet: told where it is sound, and no damage
-/// where it is not.
+/// A crash may leave a snapshot that the log does not refer to yet. It is listed if it is intact, and otherwise ignored.
 #[test]
 fn a_snapshot_that_the_log_does_not_name_is_no_part_of_it() {
     let (fs, _) = sound();
@@ -367,8 +366,7 @@ fn a_later_format_is_not_damage() {
     assert!(matches!(open_model(&fs), Err(OpenError::Unsupported { path, .. }) if path == snapshot));
 }
 
-/// Case D22. A file of no bytes where one of each kind stood: named, or as if it had never been. Each file in
-/// its turn. Nobody misses the lock, the counter or a segment without a frame: they are made again.
+/// Case D22, for each file in turn. The lock, the boot counter and a spare are dispensable: they are created again.
 #[test]
 fn any_one_file_that_is_missing_is_named_or_was_not_needed() {
     let (fs, expected) = sound();
@@ -380,7 +378,7 @@ fn any_one_file_that_is_missing_is_named_or_was_not_needed() {
         if ["LOCK", "BOOT"].contains(&name) || name.starts_with("seg-") && !used.contains(&path) {
             assert_eq!(open_model(&fs).unwrap().all(), expected, "{name}");
         } else {
-            // A segment is missed at the end of the one before it.
+            // A missing segment is reported at the end of the previous one.
             let named = refusal(&fs).path;
             assert!(named == path || name.starts_with("seg-"), "{name} is missing: {}", named.display());
         }
@@ -400,7 +398,7 @@ fn empty_files_of_each_kind_are_refused_or_unborn() {
         let name = path.file_name().and_then(|name| name.to_str()).unwrap().to_owned();
         match open_model(&fs) {
             Ok(log) => {
-                assert!(["LOCK", "BOOT"].contains(&name.as_str()), "{name} is empty, and nobody minds");
+                assert!(["LOCK", "BOOT"].contains(&name.as_str()), "{name} is empty, and the log opens");
                 assert_eq!(log.all(), expected, "{name}");
             }
             Err(OpenError::Damaged(damage)) => assert_eq!(damage.path, path),

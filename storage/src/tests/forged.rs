@@ -1,4 +1,4 @@
-//! Files that check out, sum by sum, and say what can never be: damage or another hand, and refused by name.
+//! Files with valid checksums and impossible contents are refused, with the violated rule.
 
 use super::*;
 use crate::lsn::Lsn;
@@ -24,7 +24,7 @@ impl Forged {
         Self { header, bytes }
     }
 
-    /// The first segment of a directory, begun as it is.
+    /// The first segment of a new directory.
     fn first() -> Self {
         Self::new(1).frame(&Record::Open(opening(Lsn(0), Position::ZERO)), Lsn(0))
     }
@@ -39,7 +39,7 @@ impl Forged {
         self
     }
 
-    /// A frame that promises nothing new.
+    /// Appends a frame that proves nothing durable.
     fn then(self, record: &Record<'_>) -> Self {
         self.frame(record, Lsn(0))
     }
@@ -91,7 +91,7 @@ fn directory(segments: &[Forged]) -> ModelFs {
     fs
 }
 
-/// Opening and looking offline say the same, and the file stays as it is.
+/// Checks that the open and the offline check refuse the log alike, and leave the files unchanged.
 fn refused(segments: &[Forged], words: &str) {
     let fs = directory(segments);
     let bytes = |fs: &ModelFs| {
@@ -106,7 +106,7 @@ fn refused(segments: &[Forged], words: &str) {
         }
         other => panic!("{words}: {other:?}"),
     }
-    assert!(bytes(&fs) == before, "{words}: left as it is");
+    assert!(bytes(&fs) == before, "{words}: the files are unchanged");
 }
 
 #[test]
@@ -157,7 +157,7 @@ fn an_open_says_what_the_log_before_it_says() {
     let told =
         Open { hard_state: HardState { term: Term(1), vote: None }, ..opening(end, Position::new(2, 1)) };
     let next = |open: Open, durable| [sealed(), Forged::new(2).frame(&Record::Open(open), durable)];
-    assert!(open_model(&directory(&next(told, end))).is_ok(), "as it should be");
+    assert!(open_model(&directory(&next(told, end))).is_ok(), "a matching OPEN is accepted");
 
     let other_vote = HardState { vote: Some(NodeId(3)), ..told.hard_state };
     refused(&next(Open { hard_state: other_vote, ..told }, end), "OPEN differs from the log before it");
@@ -167,8 +167,7 @@ fn an_open_says_what_the_log_before_it_says() {
     refused(&next(Open { previous: earlier, ..told }, end), "OPEN has durable_lsn");
 }
 
-/// A segment is begun only behind a SEAL that was synced. Here the OPEN is all that tells so: it vouches for
-/// less than stands before it.
+/// A segment is opened only after the SEAL before it was synced. Here only the OPEN shows that, and its durable_lsn is too low.
 #[test]
 fn a_segment_that_was_begun_convicts_the_one_before_it() {
     let cut = || Forged::first().then(&state(1, None)).entries(1..=3, 60);
@@ -176,11 +175,11 @@ fn a_segment_that_was_begun_convicts_the_one_before_it() {
     let hard_state = HardState { term: Term(1), vote: None };
     let open = Record::Open(Open { hard_state, ..opening(early, Position::new(3, 1)) });
     refused(&[cut(), Forged::new(2).frame(&open, early)], "(the later segment 2 is in use)");
-    assert!(open_model(&directory(&[cut(), Forged::new(2)])).is_ok(), "one that was not does not");
+    assert!(open_model(&directory(&[cut(), Forged::new(2)])).is_ok(), "an unused segment proves nothing");
 }
 
-/// The power may go between the making of the first spare and the first frame. Such a directory is made once
-/// more, under the id that it has.
+/// The power may fail between the creation of the first spare and the first frame. Such a directory is created again, under its
+/// existing id.
 #[test]
 fn a_directory_with_a_spare_and_no_frame_is_as_good_as_new() {
     let salt =
@@ -188,16 +187,16 @@ fn a_directory_with_a_spare_and_no_frame_is_as_good_as_new() {
     let fs = directory(&[Forged::first(), Forged::new(2)]);
     let log = open_model(&fs).unwrap();
     assert_eq!((log.recovered.last, log.wal.disk_id()), (Position::ZERO, DISK));
-    assert_ne!(salt(&fs), Forged::first().header.salt, "made once more");
+    assert_ne!(salt(&fs), Forged::first().header.salt, "the segment is created again");
 
-    // Whatever was written into the second says that the first was in use.
+    // Any bytes in the second segment prove that the first was in use.
     let promise = SegmentId(1).at(HEADER_LEN + record::OPEN_LEN);
     let mut torn = Forged::new(2).frame(&Record::Open(opening(promise, Position::ZERO)), promise);
     torn.bytes[(HEADER_LEN + record::OPEN_LEN) as usize - 16] ^= 1;
     for second in [torn, Forged::new(2).then(&Record::Synced)] {
         let used = directory(&[Forged::first(), second]);
         let _ = open_model(&used);
-        assert_eq!(salt(&used), Forged::first().header.salt, "left alone");
+        assert_eq!(salt(&used), Forged::first().header.salt, "the segment is unchanged");
     }
 }
 
@@ -264,11 +263,11 @@ fn a_snapshot_stands_for_what_the_log_holds() {
         &[three().then(&mark(2, 1, false)).then(&Record::Truncate(Position::new(1, 1)))],
         "below the snapshot",
     );
-    // The entry is not known behind a reset, its place is.
+    // After a reset only the snapshot's position is known, and no entry.
     refused(&[three().then(&mark(9, 2, true)).then(&mark(9, 1, false))], "snapshot of");
 }
 
-/// A table of ours that leads astray never makes one entry pass for another, nor another frame for an entry.
+/// A wrong offset table must not make one entry pass for another, nor another frame for an entry.
 #[test]
 fn a_sealed_segment_gives_nothing_under_another_number() {
     let begun = Forged::first();
@@ -336,7 +335,7 @@ fn a_directory_without_node_in_which_there_is_more_than_a_beginning_is_in_use() 
         change(&fs);
         open_model(&fs).map(|log| log.recovered.last)
     };
-    assert!(missing(&|_| {}).is_ok(), "its making was interrupted");
+    assert!(missing(&|_| {}).is_ok(), "the creation was interrupted");
     let snapshot = |fs: &ModelFs| {
         publish(fs, Path::new(DIR), 3, 1);
     };
@@ -349,7 +348,7 @@ fn a_directory_without_node_in_which_there_is_more_than_a_beginning_is_in_use() 
     assert!(matches!(missing(&second), Err(OpenError::Damaged(_))));
 }
 
-/// Frames of which the sums are right and the payloads are not as any version writes them.
+/// Frames with valid checksums and payloads that no version writes.
 #[test]
 fn a_payload_has_exactly_its_fields() {
     let frame = |kind, position, payload: &[u8]| {

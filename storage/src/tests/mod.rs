@@ -1,4 +1,4 @@
-//! Tests of the log as its owner sees it, on the model disk and on real files.
+//! Tests of the log through its API, on the model disk and on real files.
 
 mod counting;
 mod damage;
@@ -42,7 +42,7 @@ fn options() -> Options {
     Options { segment_bytes: 8192, payload_max: PAYLOAD_MAX, spares: 1, batch_bytes: 1 << 20 }
 }
 
-/// A log and what a node would keep beside it.
+/// A log, with the state that a node would keep beside it.
 struct Log<F: Fs> {
     fs: F,
     dir: PathBuf,
@@ -75,7 +75,7 @@ impl<F: Fs> Log<F> {
         self.number
     }
 
-    /// Syncs once, and notes what was sealed.
+    /// Syncs once, and records a sealed segment.
     fn sync(&mut self) -> Result<Synced, StoreError> {
         let synced = self.wal.sync()?;
         self.sealed.extend(synced.sealed.clone());
@@ -164,13 +164,13 @@ fn segment(id: u64) -> PathBuf {
     Path::new(DIR).join(crate::segment::file_name(SegmentId(id)))
 }
 
-/// The segments there are.
+/// The ids of the segment files.
 fn segments(fs: &ModelFs) -> Vec<u64> {
     let names = fs.list(Path::new(DIR)).unwrap();
     names.iter().filter_map(|name| crate::segment::parse_file_name(name)).map(|id| id.0).collect()
 }
 
-/// Segment, offset, kind, and what was known durable, of each frame.
+/// The segment, offset, kind and durable_lsn of each frame.
 fn frames(fs: &ModelFs) -> Vec<(u64, u64, &'static str, crate::Lsn)> {
     let mut frames = Vec::new();
     crate::dump(fs.kill(), Path::new(DIR), |line| {

@@ -1,4 +1,4 @@
-//! The operating system's own files, where they say something else than success.
+//! Errors and special cases of the operating system's file system.
 
 use std::error::Error as _;
 use std::io;
@@ -15,11 +15,11 @@ fn a_directory_is_made_with_all_above_it_and_may_be_there() {
         OsFs.create_dir_all(&deep).unwrap();
         assert!(deep.is_dir());
     }
-    // A bare name stands in the current directory: this package's.
+    // A relative name is in the current directory, which is this package's.
     OsFs.create_dir_all(Path::new("src")).unwrap();
 }
 
-/// Every file of data begins as one of these: what the map holds is its owner's.
+/// Every data file begins as a temporary file, and the map's contents are private to its owner.
 #[cfg(unix)]
 #[test]
 fn files_of_data_are_read_by_their_owner_alone() {
@@ -40,7 +40,7 @@ fn no_directory_is_made_below_a_file() {
     assert_eq!(error.kind(), io::ErrorKind::NotADirectory);
 }
 
-/// A name that cannot be made durable is no name. /proc cannot sync its own.
+/// The new name could not be made durable. /proc cannot sync its directories.
 #[cfg(target_os = "linux")]
 #[test]
 fn a_parent_that_cannot_be_synced_is_an_error() {
@@ -48,15 +48,14 @@ fn a_parent_that_cannot_be_synced_is_an_error() {
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
 }
 
-/// As ramfs and tmpfs without a limit: no blocks are no full disk.
+/// As on ramfs, and on tmpfs without a limit: zero blocks do not mean a full disk.
 #[cfg(target_os = "linux")]
 #[test]
 fn space_that_nobody_counts_does_not_run_out() {
     assert_eq!(OsFs.available_space(Path::new("/proc")).unwrap(), u64::MAX);
 }
 
-/// Beyond the limit a write is a signal that ends the application, be it a service's `LimitFSIZE` or a
-/// shell's.
+/// A write beyond the limit, of a service's `LimitFSIZE` or a shell's, raises a signal that kills the application.
 #[cfg(unix)]
 #[test]
 fn a_limit_on_the_size_of_files_is_told_in_words() {
@@ -81,7 +80,7 @@ fn a_limit_on_the_size_of_files_is_told_in_words() {
     let large = Options { segment_bytes: 1 << 20, ..options() };
     let refused = Log::open(&OsFs, temp.path(), large).err().unwrap().source().unwrap().to_string();
     assert!(refused.contains("ulimit -f"), "{refused}");
-    // What fits is none the worse, and a snapshot that does not is like any that finds no room.
+    // A write within the limit succeeds, and a snapshot beyond it fails as on a full disk.
     let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
     log.hard_state(1, None);
     log.settle();
@@ -95,7 +94,7 @@ fn a_limit_on_the_size_of_files_is_told_in_words() {
     assert!(matches!(error, snapshot::SnapshotError::NoSpace { .. }) && !error.is_final(), "{error}");
 }
 
-/// As `lost+found` where a file system of its own is mounted: not to be opened, nor asked how long it is.
+/// Such as `lost+found` in the root of a mounted file system, which must be neither opened nor measured.
 #[test]
 fn what_is_no_file_is_not_listed() {
     let temp = tempfile::tempdir().unwrap();
@@ -107,7 +106,7 @@ fn what_is_no_file_is_not_listed() {
     assert_eq!(quota.available_space(temp.path()).unwrap(), 100);
 }
 
-/// The process id in the lock file is for people: a disk that has no room for it keeps nobody out.
+/// The process id in the lock file is only informational, so the lock works without room for it.
 #[cfg(target_os = "linux")]
 #[test]
 fn a_full_disk_does_not_keep_a_directory_from_being_locked() {
@@ -116,7 +115,7 @@ fn a_full_disk_does_not_keep_a_directory_from_being_locked() {
     OsFs.claim(temp.path(), Claim::Write).unwrap();
 }
 
-/// A file looks stale and is unlinked. What it guards is still being written.
+/// An operator may delete a lock file that looks stale, while the directory is still being written.
 #[test]
 fn a_directory_is_held_whatever_becomes_of_its_lock_file() {
     let temp = tempfile::tempdir().unwrap();
@@ -128,12 +127,12 @@ fn a_directory_is_held_whatever_becomes_of_its_lock_file() {
             "{claim:?}"
         );
     }
-    assert!(!temp.path().join("LOCK").exists(), "a new one would name nobody");
+    assert!(!temp.path().join("LOCK").exists(), "no new lock file is created");
     drop(held);
     OsFs.claim(temp.path(), Claim::Write).unwrap();
 }
 
-/// As on a read-only mount: whoever looks writes nothing.
+/// As on a read-only mount: an inspection writes nothing.
 #[test]
 fn a_look_makes_no_lock_file_and_leaves_one_as_it_is() {
     let temp = tempfile::tempdir().unwrap();
@@ -157,7 +156,7 @@ fn an_empty_file_is_an_empty_map() {
     assert!(OsFs.temp(temp.path()).unwrap().map().unwrap().is_empty());
 }
 
-/// A look must not go on without a lock that an older release may hold.
+/// An inspection must not proceed without a lock that an older release may hold.
 #[test]
 fn a_look_does_not_take_an_unreadable_lock_file_for_a_missing_one() {
     let temp = tempfile::tempdir().unwrap();

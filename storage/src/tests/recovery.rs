@@ -1,4 +1,4 @@
-//! Opening again: after kills, in the middle of things, a thousand times, and by others.
+//! Reopening a log: after kills, after interrupted work, a thousand times, and under another identity.
 
 use std::error::Error as _;
 
@@ -99,7 +99,7 @@ fn a_directory_is_held_once_and_the_holder_is_named() {
     Log::open(&OsFs, temp.path(), options()).unwrap();
 }
 
-/// Nobody syncs what `cp`, `tar` or a restore wrote. The log is built on it all the same.
+/// `cp` and `tar` do not sync their output, and the log builds on it.
 #[test]
 fn a_copy_that_nobody_synced_outlasts_the_power_once_it_was_opened() {
     let fs = ModelFs::new(1);
@@ -129,7 +129,7 @@ fn a_copy_that_nobody_synced_outlasts_the_power_once_it_was_opened() {
     }
 }
 
-/// `mv data old`, and another node is begun at `data`: the first one still goes by the path.
+/// After `mv data old`, another node starts at `data`. The first node still uses that path.
 #[test]
 fn a_directory_that_was_put_in_place_of_ours_is_left_alone() {
     let fs = ModelFs::new(1);
@@ -187,7 +187,7 @@ fn another_members_directory_is_refused_and_both_are_named() {
     open_model(&fs).unwrap();
 }
 
-/// A log with acknowledged entries 1..=3, and where a batch that nobody acknowledged begins.
+/// A log with the acknowledged entries 1..=3, and the offset of an unacknowledged batch after them.
 fn with_unacknowledged_batch() -> (ModelFs, usize, Vec<u8>) {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
@@ -223,7 +223,7 @@ fn a_torn_batch_is_cut_at_every_byte() {
             let lost = whole.len() > cut || behind != 0;
             assert!(log.recovered.dropped_tail_bytes > 0 || !lost || all.len() == 6 || behind == 0);
             drop(log);
-            // What was cut stays cut, whatever comes behind.
+            // Truncated entries stay truncated after later writes.
             let mut again = open_model(&fs).unwrap();
             assert_eq!(again.all(), all, "cut at {cut}");
             assert_eq!(again.recovered.dropped_tail_bytes, 0);
@@ -257,14 +257,14 @@ fn a_torn_batch_with_any_hole_keeps_what_was_acknowledged() {
 #[test]
 fn what_was_dropped_never_comes_back() {
     let (fs, begin, mut whole) = with_unacknowledged_batch();
-    // Entry 5 is torn, entry 6 is whole on the disk behind it.
+    // Entry 5 is torn, and entry 6 after it is intact.
     let torn = begin + 56 + 80;
     whole[torn] ^= 0xFF;
     whole.resize(8192, 0);
     fs.put(&segment(1), whole);
     let mut log = open_model(&fs).unwrap();
     assert_eq!(log.recovered.last, Position::new(4, 2));
-    // Of the same length as the entry that was dropped: frames behind it would stand in the right place.
+    // As long as the dropped entry, so that old frames after it would be at valid offsets.
     log.entries(1, 2, 33);
     log.settle();
     drop(log);
@@ -336,7 +336,7 @@ fn files_left_over_from_a_purge_are_not_a_gap() {
     assert!(segments(&fs)[0] > 4);
 }
 
-/// Some file systems want space even to unlink: no reason not to start.
+/// Some file systems need space even to unlink. That must not fail the open.
 #[test]
 fn what_recovery_cannot_unlink_goes_with_the_first_purge() {
     let fs = ModelFs::new(1);
@@ -410,10 +410,10 @@ fn a_full_disk_does_not_keep_a_log_from_opening() {
     log.chores();
     log.hard_state(2, None);
     assert!(log.sync().unwrap().through.is_some());
-    assert!(!log.wal.no_space(), "the spare of the former life is room for a new one");
+    assert!(!log.wal.no_space(), "the stale spare's space is used for a new spare");
 }
 
-/// Larger segments than before: the old spare makes way and is still not room enough.
+/// The segments are larger than before, so unlinking the old spare does not free enough space.
 #[test]
 fn a_spare_that_made_way_for_nothing_takes_no_bytes() {
     let fs = ModelFs::new(1);
@@ -432,7 +432,7 @@ fn a_spare_that_made_way_for_nothing_takes_no_bytes() {
     assert_eq!(gone, options().segment_bytes);
 }
 
-/// A program of version 1 must not go on with a log that holds entries which it does not know.
+/// A release that reads only format 1 must not open a log with entries that it does not know.
 #[test]
 fn the_first_kept_entry_is_announced_before_it_is_on_the_disk() {
     let version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
@@ -455,7 +455,7 @@ fn the_first_kept_entry_is_announced_before_it_is_on_the_disk() {
         }
     }
     assert!(versions[0] > 0 && versions[1] > 0, "{versions:?}");
-    // A copy of a directory may come with another NODE, and a full disk had no room for this one.
+    // A copied directory may have an older NODE, and a full disk may have had no room for the upgrade.
     let full = open_model(&ModelFs::new(1)).map(|log| log.fs.kill()).unwrap();
     let mut log = open_model(&full).unwrap();
     log.hard_state(1, None);

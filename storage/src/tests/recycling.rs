@@ -1,4 +1,4 @@
-//! Purged segments that are used again: when they are kept, and what their old frames count for.
+//! Recycling of purged segments: when they are kept, and that their old frames are ignored.
 
 use super::*;
 use crate::model::{Cut, Op};
@@ -197,7 +197,7 @@ fn old_frames_are_no_tail_wherever_the_log_ends() {
             assert_eq!((recovered.last, recovered.dropped_tail_bytes), (log.last, 0));
         }
     }
-    assert!(ends.contains(&8192), "no end had old bytes right behind it: {ends:?}");
+    assert!(ends.contains(&8192), "no end of the log was followed directly by old bytes: {ends:?}");
 }
 
 #[test]

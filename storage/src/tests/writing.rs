@@ -95,7 +95,7 @@ fn an_empty_batch_is_durable_with_those_before_it() {
     assert_eq!(log.sync().unwrap().through, Some(3));
 }
 
-/// Also where a segment is full and no spare is there.
+/// Also if the segment is full and there is no spare.
 #[test]
 fn an_empty_batch_asks_the_disk_and_takes_no_room() {
     let fs = ModelFs::new(1);
@@ -138,7 +138,7 @@ fn without_a_spare_the_segment_is_filled_and_then_waits() {
     assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=count, 1, 60));
 }
 
-/// Its host would wait for a chore that never comes.
+/// The host would wait for a chore that never comes.
 #[test]
 fn a_write_that_found_no_room_does_not_wait_for_a_spare_that_came_meanwhile() {
     let fs = ModelFs::new(1);
@@ -287,7 +287,7 @@ fn a_batch_that_does_not_follow_is_refused_whole() {
     assert!(matches!(error, StoreError::TooLarge { index: Index(4), len: 1025, max: 1024 }), "{error}");
     log.entries(1, 2, PAYLOAD_MAX as usize);
     log.settle();
-    // Below the snapshot in force there is no way back.
+    // The log cannot be truncated below the current snapshot.
     log.snapshot(3, 2, false);
     let batch = Batch { truncate: Some(Position::new(2, 2)), ..Batch::default() };
     assert!(matches!(log.wal.push(9, batch), Err(StoreError::OutOfOrder { .. })));
@@ -325,7 +325,7 @@ fn a_failed_chore_fails_the_log() {
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
         let chore = log.wal.next_chore().unwrap();
-        assert!(log.wal.next_chore().is_none(), "one at a time");
+        assert!(log.wal.next_chore().is_none(), "only one chore runs at a time");
         fs.fail(Fault { on: Some(on), after: 0, effect, lasting: false });
         assert!(matches!(chore.run(), Err(StoreError::Io { .. })), "{on:?}");
         assert!(matches!(log.sync(), Err(StoreError::Failed { .. })), "{on:?}");
@@ -347,7 +347,7 @@ fn want_of_space_is_told_and_passes() {
     log.chores();
     assert!(log.wal.no_space(), "the last spare is in use");
     assert!(log.wal.next_chore().is_none(), "not tried again at once");
-    // What is left of the segment can be used, for hard states above all.
+    // The rest of the segment stays usable, above all for hard states.
     let room = log.wal.room();
     log.hard_state(2, Some(1));
     assert!(!log.sync().unwrap().waiting_for_spare);
@@ -397,7 +397,7 @@ fn what_a_nearly_full_disk_promises_fits_and_leaves_room_for_a_vote() {
 
 #[test]
 fn space_that_ends_in_the_middle_of_a_spare_does_not_fail_the_log() {
-    // While it is filled, and when it gets its name: where there is no room for that, nothing has changed.
+    // While the spare is filled, and at its rename: a lack of space changes nothing in either case.
     for (op, after) in [(Op::WriteAt, 1), (Op::Persist, 0)] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
@@ -440,7 +440,7 @@ fn the_witness_stands_in_the_file_before_anybody_hears() {
         let (segment, offset, kind, durable) = *frames(&fs).last().unwrap();
         assert_eq!(kind, if sealed { "OPEN" } else { "SYNCED" });
         if !sealed {
-            assert_eq!(durable, SegmentId(segment).at(offset), "all before it");
+            assert_eq!(durable, SegmentId(segment).at(offset), "the witness covers all earlier frames");
         }
         log.chores();
     }
@@ -503,7 +503,7 @@ fn the_largest_entry_fits_into_the_smallest_segment() {
     }
 }
 
-/// Whoever waits for space tries again as soon as old segments were unlinked.
+/// The log tries again to create a spare as soon as old segments are unlinked.
 #[test]
 fn a_purge_makes_room_to_try_again() {
     let fs = ModelFs::new(1);
@@ -529,7 +529,7 @@ fn a_purge_makes_room_to_try_again() {
     assert!(!log.wal.no_space() && !segments(&fs).contains(&1), "{before}, now {:?}", segments(&fs));
 }
 
-/// A log of 120 entries whose next chore is a purge: what can be removed comes before what can be made.
+/// A log of 120 entries whose next chore is a purge: deletions come before creations.
 fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
     let mut log = open_model(fs).unwrap();
     log.hard_state(1, None);
@@ -540,7 +540,7 @@ fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
     log
 }
 
-/// Some file systems want space even to unlink.
+/// Some file systems need space even to unlink.
 #[test]
 fn a_purge_without_space_waits_and_is_done_later() {
     let fs = ModelFs::new(1);
@@ -564,7 +564,7 @@ fn a_file_to_be_removed_may_be_gone_and_may_not_refuse() {
         let mut log = with_a_purge_due(&fs);
         let chore = log.wal.next_chore().unwrap();
         match effect {
-            // Removed by somebody else already.
+            // Another process has removed the file already.
             None => fs.delete(&segment(1)),
             Some(effect) => fs.fail(Fault { on: Some(Op::Remove), after: 0, effect, lasting: false }),
         }

@@ -1,4 +1,4 @@
-//! What must not grow: the log of a crash loop, and the log of votes without entries.
+//! Logs that must not grow: in a crash loop, and with votes or truncations alone.
 
 use raftmap_storage::model::{Cut, ModelFs};
 

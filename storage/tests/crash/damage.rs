@@ -1,5 +1,4 @@
-//! A small log with one damage, and the verdict on how it opens: identical, refused at the right place, or
-//! smaller.
+//! A small log with one damage, and how it opens: unchanged, refused at the right offset, or with a loss.
 
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
@@ -15,8 +14,8 @@ use Act::*;
 
 const HEADER: usize = 4096;
 
-/// The part of a file that a refusal may name for damage at `byte`: the frame around it, the file's header,
-/// or for files that are not segments any place.
+/// The offsets that a refusal may report for damage at `byte`: the frame around it, the file's header, or any offset in a file
+/// that is not a segment.
 fn place(path: &Path, bytes: &[u8], byte: usize) -> RangeInclusive<usize> {
     let segment = path.extension().is_some_and(|extension| extension == "wal");
     if !segment {
@@ -32,7 +31,7 @@ fn place(path: &Path, bytes: &[u8], byte: usize) -> RangeInclusive<usize> {
     }
 }
 
-/// Where each frame of a segment begins, and its bytes. Only for segments that are sound.
+/// The offset and length of each frame of an intact segment.
 pub(crate) fn frames(bytes: &[u8]) -> Vec<(usize, usize)> {
     let mut frames = Vec::new();
     let mut start = HEADER;
@@ -45,7 +44,7 @@ pub(crate) fn frames(bytes: &[u8]) -> Vec<(usize, usize)> {
     frames
 }
 
-/// What a damage led to.
+/// The result of opening a damaged log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Same,
@@ -54,7 +53,7 @@ pub(crate) enum Verdict {
     Refused,
 }
 
-/// A small log, and what it holds undamaged.
+/// A small log, and its undamaged state.
 pub(crate) struct Small {
     pub(crate) disk: ModelFs,
     story: Story,
@@ -90,7 +89,7 @@ impl Small {
         Self::stopped_after(seed, SCRIPT.len())
     }
 
-    /// The same log as it was after so many of its steps.
+    /// The same log after the first `steps` steps.
     pub(crate) fn stopped_after(seed: u64, steps: usize) -> Self {
         let mut world = World::new(seed, false);
         world.run(&SCRIPT[..steps]).unwrap();
@@ -105,8 +104,8 @@ impl Small {
         segments(&self.disk).into_iter().map(read).map(|(bytes, path)| (path, bytes)).collect()
     }
 
-    /// Opens `damaged`, in whose file `path` (`bytes` before) the first damaged byte is `byte`. The offline
-    /// check must say the same, and a refusal must name the place.
+    /// Opens `damaged`, whose file `path` (`bytes` before the damage) is damaged from `byte` on. The offline check must agree,
+    /// and a refusal must report the location.
     pub(crate) fn judge(
         &self,
         damaged: &ModelFs,

@@ -1,5 +1,5 @@
-//! Scripts crashed behind every call that changes the disk, with every outcome a power cut may have (or a
-//! sample), and crashed again behind every call of the recovery that follows.
+//! Scripts crashed after every call that changes the disk, with every outcome of a power cut (or a sample), and crashed again
+//! after every call of the recovery that follows.
 
 use std::collections::HashSet;
 
@@ -12,14 +12,14 @@ use crate::{exhaustive, sample};
 
 use Act::*;
 
-/// What may be found after a crash of `disk`: power cuts, also with sectors torn within, and a killed process
-/// with and without its page cache.
+/// The possible disks after a crash of `disk`: power cuts, also with torn sectors, and a killed process with and without its page
+/// cache.
 pub(crate) fn outcomes(disk: &ModelFs, bound: u64, seed: u64) -> impl Iterator<Item = ModelFs> {
     let torn = [disk.cut(Cut::Torn(seed)), disk.cut(Cut::Torn(seed + 1))];
     disk.cuts(bound, seed).chain(torn).chain([disk.kill(), disk.kill_and_evict()])
 }
 
-/// Opens disks, remembers which it has seen, and says what is wrong in one breath with how to see it again.
+/// Opens each distinct disk once. A failure prints the command that reproduces it.
 pub(crate) struct Explorer {
     name: &'static str,
     seen: HashSet<([u8; 32], usize, usize)>,
@@ -41,11 +41,11 @@ impl Explorer {
         let placed = opened.and_then(|state| moment.story.place(&state).map(|_| state));
         placed.unwrap_or_else(|error| {
             let (name, call, act) = (self.name, moment.call, moment.act);
-            panic!("{error}\n{when}, behind call {call} ({act:?})\ncargo test -p raftmap-storage --test crash {name}")
+            panic!("{error}\n{when}, after call {call} ({act:?})\ncargo test -p raftmap-storage --test crash {name}")
         })
     }
 
-    /// Everything that may happen after a crash at this moment.
+    /// Explores every outcome of a crash at this moment.
     pub(crate) fn crash(&mut self, moment: &Moment) {
         for disk in outcomes(&moment.disk, sample(24, 1024), moment.call) {
             if self.is_new(&disk, moment) {
@@ -54,7 +54,7 @@ impl Explorer {
         }
     }
 
-    /// Opens what a crash left, with a second crash behind each call of that, and with any crash thereafter.
+    /// Opens a crashed disk, with a second crash after each call of the recovery, and after its end.
     pub(crate) fn recover(&mut self, disk: &ModelFs, moment: &Moment) {
         let as_found = disk.kill();
         let offline = verify(disk.kill(), dir(), |_| ());
@@ -66,7 +66,7 @@ impl Explorer {
             }
             Err(OpenError::Empty { .. }) => assert_eq!(state, State::default(), "{}", self.name),
             Err(OpenError::Io { .. }) if as_found.files().is_empty() => {} // not even a directory
-            Err(error) => panic!("{}: offline, behind call {}: {error}", self.name, moment.call),
+            Err(error) => panic!("{}: offline, after call {}: {error}", self.name, moment.call),
         }
         for (call, photo) in disk.take_recorded_states() {
             for again in outcomes(&photo, sample(6, 64), call) {
@@ -81,23 +81,23 @@ impl Explorer {
         }
         for again in outcomes(disk, sample(6, 64), 0) {
             let later = self.open(&again, moment, "after a crash behind recovery");
-            assert_eq!(later, state, "{}: what was opened once did not stay", self.name);
+            assert_eq!(later, state, "{}: the recovered state did not persist", self.name);
         }
         if self.opened.is_multiple_of(7) || exhaustive() {
             self.use_it(&as_found, moment, &state);
         }
     }
 
-    /// What was opened can be written to, and keeps what is acknowledged then.
+    /// Checks that the recovered log accepts writes, and keeps those that it acknowledges.
     fn use_it(&mut self, disk: &ModelFs, moment: &Moment, state: &State) {
         let mut world =
             World::take_over(disk.clone(), state).unwrap_or_else(|error| panic!("{}: {error}", self.name));
         let used = world.run(&[Append(2, 50), Vote, Sync]);
-        used.unwrap_or_else(|error| panic!("{} behind call {}: {error}", self.name, moment.call));
+        used.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
         for cut in [Cut::LoseAll, Cut::KeepAll, Cut::Some(moment.call)] {
             let found = open_and_read(&world.fs.cut(cut)).map(|(_, found)| found);
             let found =
-                found.unwrap_or_else(|error| panic!("{} behind call {}: {error}", self.name, moment.call));
+                found.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
             place(&world.story.states, world.story.acked, &found).unwrap_or_else(|error| panic!("{error}"));
         }
     }
@@ -173,7 +173,7 @@ fn snapshots_and_purges() {
     explore("snapshots_and_purges", &script);
 }
 
-/// The segment that everything older goes for has nothing in it but an OPEN that is not synced yet.
+/// The only remaining segment has nothing but an unsynced OPEN.
 #[test]
 fn purges_right_behind_a_snapshot() {
     let script = [
@@ -193,7 +193,7 @@ fn purges_right_behind_a_snapshot() {
     explore("purges_right_behind_a_snapshot", &script);
 }
 
-/// The power cut keeps some of the unlinked names: what is left is no gap in the log.
+/// The power cut undoes some of the unlinks. The remaining segments are not a gap in the log.
 #[test]
 fn purges_of_several_segments() {
     let script = [
@@ -212,7 +212,7 @@ fn purges_of_several_segments() {
     explore("purges_of_several_segments", &script);
 }
 
-/// A truncation is judged by the snapshot in force where it stands, not by a later one above it.
+/// A truncation is checked against the snapshot that was current at that point, not against a later one.
 #[test]
 fn snapshots_above_a_truncation() {
     let script = [

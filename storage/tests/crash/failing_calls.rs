@@ -1,5 +1,5 @@
-//! Every call of a script fails once, in every way a call fails: the log latches or has room to go on,
-//! nothing panics, and after the crash nothing acknowledged is missing.
+//! Every call of a script fails once, in every possible way. The log fails permanently or continues, nothing panics, and no
+//! acknowledged state is missing after a crash.
 
 use raftmap_storage::model::{Cut, Effect, ModelFs};
 use raftmap_storage::types::Batch;
@@ -41,7 +41,7 @@ const EFFECTS: [Effect; 6] = [
     Effect::SyncKept,
 ];
 
-/// Runs the script with the `nth` call failing. `None` where the fault struck nothing any more.
+/// Runs the script with the `nth` call failing. `None` if the script has fewer calls.
 fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
     let fs = ModelFs::new(1);
     fs.fail_nth(nth, effect);
@@ -63,7 +63,7 @@ fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
     (calls.max(fs.calls()) > nth).then_some((fs, world))
 }
 
-/// A log that answered a sync or a chore with an error answers everything with one.
+/// After a failed sync or chore, every call on the log must fail.
 fn check_latch(world: &mut World, act: Act, nth: u64, effect: Effect) {
     world.fs.heal();
     match act {
@@ -79,7 +79,7 @@ fn check_latch(world: &mut World, act: Act, nth: u64, effect: Effect) {
     }
 }
 
-/// What opens, which is a state of the story.
+/// Opens the disk, and checks that its state is one of the history's.
 fn open_placed(disk: &ModelFs, story: &Story, when: &str) -> State {
     let opened = open_and_read(disk).map(|(_, state)| state);
     let placed = opened.and_then(|state| story.place(&state).map(|_| state));
@@ -94,7 +94,7 @@ fn check(nth: u64, effect: Effect) -> bool {
         let state = open_placed(&after, &story, &when);
         for again in [after.cut(Cut::LoseAll), after.cut(Cut::KeepAll), after.kill_and_evict()] {
             let later = open_placed(&again, &story, &when);
-            assert_eq!(later, state, "{when}: what was opened once did not stay");
+            assert_eq!(later, state, "{when}: the recovered state did not persist");
         }
     }
     true
@@ -103,7 +103,7 @@ fn check(nth: u64, effect: Effect) -> bool {
 fn check_every_call(effects: &[Effect]) {
     for effect in effects {
         let struck = (0..).take_while(|nth| check(*nth, *effect)).count();
-        assert!(struck > 60, "{effect:?} struck {struck} calls only");
+        assert!(struck > 60, "{effect:?} was injected into only {struck} calls");
     }
 }
 
@@ -127,7 +127,7 @@ fn every_sync_fails_in_each_way() {
     check_every_call(&EFFECTS[3..]);
 }
 
-/// Opening fails at each of its calls: it says so, and opening again finds everything.
+/// The open fails at each of its calls in turn, and a second open finds everything.
 #[test]
 fn every_call_of_opening_fails() {
     let mut world = World::new(3, false);
@@ -154,7 +154,7 @@ fn every_call_of_opening_fails() {
     }
 }
 
-/// Without space for spares the log says so, does not latch, and goes on when there is some.
+/// Without space for spares the log reports that, and continues once there is space.
 #[test]
 fn space_may_run_out_and_come_back() {
     for quota in (9_000..40_000).step_by(500) {
@@ -172,7 +172,7 @@ fn space_may_run_out_and_come_back() {
                 break;
             }
         }
-        assert!(full, "quota {quota} was never met");
+        assert!(full, "quota {quota} was never reached");
         let after = world.fs.cut(Cut::Some(quota));
         let (_, state) = open_and_read(&after).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         world.story.place(&state).unwrap_or_else(|error| panic!("quota {quota}: {error}"));

@@ -1,6 +1,5 @@
-//! Syncs that fail, in both ways that were measured on real file systems, then crashes, also inside the
-//! recovery that follows. The hard one: the cache shows bytes that the disk does not hold, and says they are
-//! clean. A recovery that trusts what it reads then lets them vanish, or come back, later.
+//! Syncs that fail, in both ways that were measured on real file systems, then crashes, also during recovery. The hard case: the
+//! cache shows clean bytes that the disk does not hold. A recovery that trusts them lets them vanish, or reappear, later.
 
 use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 
@@ -37,8 +36,7 @@ const SCRIPT: &[Act] = &[
     Idle,
 ];
 
-/// Runs the script until the `nth` call of this kind fails; `None` when there is none. What was acknowledged
-/// before must survive whatever follows.
+/// Runs the script until the `nth` call of this kind fails; `None` if there is no such call.
 fn run(on: Op, nth: u64, effect: Effect) -> Option<Moment> {
     let fs = ModelFs::new(5);
     fs.fail(Fault { on: Some(on), after: nth, effect, lasting: false });
@@ -56,13 +54,12 @@ fn explore(name: &'static str, on: Op, effect: impl Fn(u64) -> Effect) {
     let mut explorer = Explorer::new(name);
     let mut struck = 0;
     while let Some(moment) = run(on, struck, effect(struck)) {
-        // The process dies of it and comes back: its cache is the only thing it can read. Or the power goes
-        // first.
+        // The process stops and restarts on its page cache, or the power fails first.
         explorer.crash(&moment);
         struck += 1;
     }
     println!("{name}: {struck} syncs, {} opens", explorer.opened);
-    assert!(struck > 3, "{name} struck next to nothing");
+    assert!(struck > 3, "{name} injected almost no faults");
 }
 
 #[test]

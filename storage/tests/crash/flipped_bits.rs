@@ -1,5 +1,5 @@
-//! Every bit of a small log flipped, one at a time: an identical state, a refusal that names the place, or
-//! the loss of what was never acknowledged. Nothing else.
+//! Every bit of a small log flipped, one at a time. The result is the same state, a refusal with the location, or the loss of
+//! unacknowledged state.
 
 use raftmap_storage::model::Cut;
 
@@ -9,7 +9,7 @@ use crate::world::{Act, World};
 
 use Act::*;
 
-/// What became of the flips.
+/// The counts of the flips' results.
 #[derive(Debug, Default)]
 struct Tally {
     same: u64,
@@ -18,13 +18,13 @@ struct Tally {
 }
 
 fn flip_all(small: &Small) -> Tally {
-    // One bit in so many, unless all are wanted. Odd, so that every bit of a byte has its turn.
+    // Samples one bit in this many, unless the run is exhaustive. The step is odd, so that every bit position is hit.
     let step = if exhaustive() { 1 } else { 31 };
     let mut tally = Tally::default();
     for (path, bytes) in small.files() {
         for at in (0..bytes.len() * 8).step_by(step) {
             let (byte, bit) = (at / 8, (at % 8) as u8);
-            // Unless all are wanted, long zeros are passed over more quickly.
+            // Unless the run is exhaustive, long runs of zeros are sampled more sparsely.
             let blank = bytes[byte..(byte + 64).min(bytes.len())].iter().all(|byte| *byte == 0);
             if blank && !exhaustive() && !at.is_multiple_of(16 * step) {
                 continue;
@@ -61,7 +61,7 @@ fn after_a_kill_with_work_in_flight() {
     assert!(tally.refused > 500 && tally.same > 20, "{tally:?}");
 }
 
-/// Frames on the disk that nobody was told of: losing them is no harm, keeping them none either.
+/// Frames that were never acknowledged may be lost or kept.
 #[test]
 fn after_a_power_cut_that_kept_the_write_and_lost_the_sync() {
     let mut world = World::new(13, true);

@@ -1,7 +1,6 @@
-//! A frame that was cut off once and comes back later, behind a new frame of the old one's length. It takes a
-//! power cut that keeps the back of a batch and loses its front, a recovery whose sync fails after the zeros
-//! were seen, a second one that sees zeros where the disk holds the frame, and a page boundary right between
-//! the two frames: behind it nothing is written again that the page cache takes for clean.
+//! A truncated frame that reappears after a new frame of the same length. It takes a power cut that keeps the end of a batch and
+//! loses its start, a recovery whose sync fails after writing zeros, a second recovery that reads zeros where the disk holds the
+//! frame, and a page boundary between the two frames, beyond which the clean page is not written again.
 
 use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap_storage::types::{Batch, Entry, FRAME_HEADER, HardState, Position, Term};

@@ -1,4 +1,4 @@
-//! Segments that grow, and shrink again on request: their sizes, a crash behind every call, and every call failing.
+//! Segments that grow, and shrink again on request: their sizes, a crash after every call, and every call failing.
 
 use raftmap_storage::model::{Effect, Fault, ModelFs};
 use raftmap_storage::{Options, Reclaim, Reclaimed};

@@ -1,13 +1,12 @@
 //! The log on the model disk: crashed at every call, with every call failing, with every bit flipped, and at
 //! random.
 //!
-//! What is checked, everywhere: what opens is a state the log was once in, no older than the last
-//! acknowledged one. So nothing acknowledged is missing, term and vote never go back, there is no hole,
-//! nothing that was never proposed, and nothing that was truncated returns. What was opened once stays,
-//! whatever happens before the next write.
+//! Every test checks that the recovered state is one that the log was in, no older than the last acknowledged one. So nothing
+//! acknowledged is missing, term and vote never go back, there is no hole, and no entry is invented or returns after a
+//! truncation. A recovered state persists through any crash before the next write.
 //!
-//! By default each test takes a sample that ends within seconds; `RAFTMAP_EXHAUSTIVE=1` takes everything. A
-//! failure prints the one command that shows it again.
+//! By default each test takes a sample that ends within seconds; `RAFTMAP_EXHAUSTIVE=1` takes everything. A failure prints the
+//! command that reproduces it.
 
 #![allow(
     clippy::panic,
@@ -33,12 +32,12 @@ mod stray_writes;
 mod tables;
 mod world;
 
-/// Whether to leave nothing out.
+/// Whether the run is exhaustive.
 fn exhaustive() -> bool {
     std::env::var_os("RAFTMAP_EXHAUSTIVE").is_some()
 }
 
-/// `few`, or `all` when nothing is to be left out.
+/// `few`, or `all` in an exhaustive run.
 fn sample(few: u64, all: u64) -> u64 {
     if exhaustive() { all } else { few }
 }

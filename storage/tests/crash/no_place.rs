@@ -1,6 +1,5 @@
-//! A file system that copies on write may have no room for a write in place. It is made again, there and as
-//! it was: nothing was promised of it, and whatever part of it a crash leaves is the torn end of an
-//! unfinished write.
+//! A copy-on-write file system may have no room for a write in place. The write is retried with the same bytes and offset. It was
+//! not acknowledged, so any part of it that a crash leaves is a torn tail.
 
 use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 
@@ -30,7 +29,7 @@ const SCRIPT: &[Act] = &[
 /// A log whose `nth` write finds no room, once or until there is some.
 fn full(nth: u64, lasting: bool) -> Option<World> {
     let fs = ModelFs::new(nth + 1);
-    let mut world = World::on(fs.clone(), true).expect("a sound disk");
+    let mut world = World::on(fs.clone(), true).expect("a disk without faults");
     fs.fail(Fault { on: Some(Op::WriteAt), after: nth, effect: Effect::Enospc, lasting });
     for act in SCRIPT {
         // A snapshot may have no room either, and a log that needs a spare has to wait.

@@ -1,5 +1,4 @@
-//! Random steps, faults and crashes beside a story that knows what must be there. Each run has a seed, and
-//! the seed is in every failure.
+//! Random steps, faults and crashes, checked against the history of the log's states. Every failure prints its seed.
 
 use raftmap_storage::model::{Cut, Effect, Fault, ModelFs, Op, Random};
 use raftmap_storage::{Options, marks};
@@ -68,7 +67,7 @@ fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
     }
 }
 
-/// A recovery that was crashed behind one of its calls, or that failed at one and left it at that.
+/// The disk after a recovery that crashed or failed at one of its calls.
 fn half_recovered(fs: &ModelFs, options: Options, random: &mut Random) -> Result<ModelFs, String> {
     if random.one_in(2) {
         fs.fail(pick_fault(random));
@@ -83,14 +82,14 @@ fn half_recovered(fs: &ModelFs, options: Options, random: &mut Random) -> Result
     Ok(pick_crash(random, photo))
 }
 
-/// Crashes until one recovery gets through; recoveries are crashed too, in the middle.
+/// Crashes the log, and some of its recoveries, until one recovery completes.
 fn crash_and_recover(world: &mut World, random: &mut Random) -> Result<(), String> {
     let mut fs = pick_crash(random, &world.fs);
     for _ in 0..random.below(4) {
         fs = half_recovered(&fs, world.options, random)?;
     }
     world.recover_on(fs)?;
-    // It was opened, so it stays: whatever happens now, before anything else is written.
+    // The recovered state must persist through any crash before the next write.
     let (_, state) = open_and_read_with(&pick_crash(random, &world.fs), world.options)?;
     if &state != world.story.now() {
         return Err(format!(

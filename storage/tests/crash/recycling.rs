@@ -1,4 +1,4 @@
-//! Segments that are recycled, more than once: crashed behind every call, with every call failing, and damaged.
+//! Segments that are recycled more than once: crashed after every call, with every call failing, and damaged.
 
 use raftmap_storage::Options;
 use raftmap_storage::model::{Cut, Effect, Fault, ModelFs};

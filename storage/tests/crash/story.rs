@@ -1,12 +1,11 @@
-//! What was asked of a log: every state it went through, frame by frame, and how much of that was
-//! acknowledged.
+//! The history of a log: every state that it went through, frame by frame, and which of them were acknowledged.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use raftmap_storage::types::{Batch, Entry, HardState, Index, Position, SnapshotId, SnapshotMark, Term};
 
-/// One entry, unlike every other ever proposed: `serial` is in its payload.
+/// One entry. The `serial` in its payload makes it unique.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Item {
     pub(crate) term: Term,
@@ -25,7 +24,7 @@ impl Item {
     }
 }
 
-/// One state of a log, all of it.
+/// One complete state of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
     pub(crate) hard_state: HardState,
@@ -71,13 +70,13 @@ impl State {
     }
 }
 
-/// The states behind each frame that was queued, and where acknowledgement stands.
+/// The state after each queued frame, and the last acknowledged one.
 #[derive(Clone, Debug)]
 pub(crate) struct Story {
     pub(crate) states: Arc<Vec<State>>,
     /// Index of the last acknowledged state.
     pub(crate) acked: usize,
-    /// For each batch not acknowledged yet: its number, and the state behind it.
+    /// For each unacknowledged batch: its number, and the state after it.
     waiting: Vec<(u64, usize)>,
     serial: u64,
 }
@@ -89,7 +88,7 @@ impl Default for Story {
 }
 
 impl Story {
-    /// A story that begins with an acknowledged state. Its entries' serials stay apart from those in it.
+    /// A history that begins with an acknowledged state. New entries get serials that the state does not have.
     pub(crate) fn beginning_with(state: State) -> Self {
         let serial = state.items.iter().map(|item| item.serial).max().unwrap_or(0);
         Self { states: Arc::new(vec![state]), serial, ..Self::default() }
@@ -97,10 +96,10 @@ impl Story {
 
     /// The state that the log will be in when everything queued is durable.
     pub(crate) fn now(&self) -> &State {
-        self.states.last().expect("there is always one")
+        self.states.last().expect("a history has at least one state")
     }
 
-    /// A new entry behind the last one.
+    /// A new entry after the last one.
     pub(crate) fn propose(&mut self, last: Position, term: Term, size: usize, earlier: u8) -> (Entry, Item) {
         self.serial += 1;
         let item = Item { term, serial: self.serial, size: size.max(8), earlier };
@@ -139,14 +138,14 @@ impl Story {
         }
     }
 
-    /// Goes on from state `at`: what was queued behind it is lost, and must stay so.
+    /// Continues from state `at`: the later states are lost, and must not reappear.
     pub(crate) fn settle(&mut self, at: usize) {
         Arc::make_mut(&mut self.states).truncate(at + 1);
         self.acked = at;
         self.waiting.clear();
     }
 
-    /// Which state `found` is, of those that may be found now; the latest that fits.
+    /// The latest state that equals `found`, among those that recovery may find.
     pub(crate) fn place(&self, found: &State) -> Result<usize, String> {
         place(&self.states, self.acked, found)
     }

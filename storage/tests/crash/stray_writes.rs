@@ -1,6 +1,6 @@
-//! Writes that went astray and writes that never happened: whole sectors with the bytes of others, or with
-//! zeros. Each leaves an identical state or a refusal that names the place. The one exception is what no
-//! single disk can know: the log's very last sector, if the witness of its frames goes with them.
+//! Misdirected and lost writes: whole sectors with the bytes of others, or with zeros. Each leaves the same state, or a refusal
+//! with the location. No single disk can detect the one exception: the loss of the log's last sector, together with the witness
+//! of its frames.
 
 use std::path::{Path, PathBuf};
 
@@ -9,7 +9,7 @@ use raftmap_storage::model::SECTOR;
 use crate::damage::{SCRIPT, Small, Verdict};
 use crate::sample;
 
-/// Replaces one sector; `None` where it held the same already.
+/// Replaces one sector; `None` if that changes nothing.
 fn replace(small: &Small, path: &Path, bytes: &[u8], sector: usize, by: &[u8], how: &str) -> Option<Verdict> {
     let start = sector * SECTOR;
     let old = &bytes[start..bytes.len().min(start + SECTOR)];
@@ -33,7 +33,7 @@ fn last_sector(files: &[(PathBuf, Vec<u8>)]) -> (PathBuf, usize) {
     (path.clone(), last / SECTOR)
 }
 
-/// How many of the sectors that `by` puts in a sector's place were refused.
+/// Counts the refusals when each sector is replaced with the versions that `by` gives.
 fn refused(small: &Small, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &str) -> usize {
     let files = small.files();
     let end = last_sector(&files);
@@ -60,7 +60,7 @@ fn a_sector_that_was_never_written() {
     assert!(refused(&small, |_, _| vec![vec![0; SECTOR]], "a lost write") > 10);
 }
 
-/// The sector holds what it held after an earlier sync: whole frames, and nothing wrong with them.
+/// The sector has its content of an earlier sync: complete, valid frames.
 #[test]
 fn a_sector_that_was_not_written_again() {
     const SEED: u64 = 17;
@@ -90,7 +90,7 @@ fn a_sector_that_was_written_elsewhere() {
     assert!(refused(&small, others, "a misdirected write") > 10);
 }
 
-/// As the one above, but by whole frames: each one at the place of each other one in its file.
+/// As the previous test, by whole frames: each is copied over each other frame of its file.
 #[test]
 fn a_frame_that_stands_elsewhere() {
     let small = Small::cleanly_stopped(16);

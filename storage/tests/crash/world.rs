@@ -1,4 +1,4 @@
-//! A log on a model disk together with its story, and the steps of which scripts are made.
+//! A log on a model disk together with its history, and the steps of which scripts are made.
 
 use std::path::{Path, PathBuf};
 
@@ -36,14 +36,13 @@ pub(crate) fn options() -> Options {
 /// One step of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Act {
-    /// Queues so many entries of so many bytes, as one batch.
+    /// Queues this many entries of this many bytes, as one batch.
     Append(usize, usize),
     /// Queues one entry that spans so many indexes before its own, of so many bytes.
     Span(u8, usize),
     /// Queues a new term with a vote.
     Vote,
-    /// Queues one batch with a new term, a truncation by so many entries, and one entry: what a new leader
-    /// may ask.
+    /// Queues one batch with a new term, a truncation by this many entries, and one entry, as for a new leader.
     Overwrite(usize),
     /// Queues a truncation by so many entries, alone.
     Truncate(usize),
@@ -57,9 +56,9 @@ pub(crate) enum Act {
     SyncOnce,
     /// Does all chores.
     Chores,
-    /// Takes the next chore, for a thread of its own that has not begun yet.
+    /// Takes the next chore for another thread, which has not started it yet.
     TakeChore,
-    /// That thread does the chore; the log has not heard of it yet.
+    /// That thread runs the chore. The log does not get the result yet.
     RunChore,
     /// Begins a step of giving space back, and runs syncs and chores until it has ended.
     GiveBack(Reclaim),
@@ -73,17 +72,17 @@ pub(crate) enum Act {
     PowerCut(u64),
 }
 
-/// A disk as it was at some moment, and what may be found on it.
+/// The disk at one moment, and the states that recovery may find on it.
 #[derive(Clone, Debug)]
 pub(crate) struct Moment {
     pub(crate) disk: ModelFs,
     pub(crate) call: u64,
     pub(crate) story: Story,
-    /// The step during which it was.
+    /// The step that was running.
     pub(crate) act: Option<Act>,
 }
 
-/// A log and its story.
+/// A log and its history.
 pub(crate) struct World {
     pub(crate) fs: ModelFs,
     pub(crate) options: Options,
@@ -92,17 +91,17 @@ pub(crate) struct World {
     pub(crate) wal: Option<Wal<ModelFs>>,
     pub(crate) story: Story,
     next_number: u64,
-    /// The story as it was known at certain calls of `fs`, oldest first.
+    /// The history as of certain calls of `fs`, oldest first.
     known: Vec<(u64, Story, Option<Act>)>,
     pub(crate) moments: Vec<Moment>,
     photos: bool,
     acting: Option<Act>,
-    /// A chore in the hands of another thread, and one that it has done.
+    /// A chore that another thread has taken, and one that it has finished.
     chore: Option<Chore<ModelFs>>,
     done: Option<ChoreDone<ModelFs>>,
 }
 
-/// What is in the log that was opened, every entry read back.
+/// The state of a recovered log, with every entry read back.
 pub(crate) fn read_state(recovered: &Recovered) -> Result<State, String> {
     let base = recovered.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position);
     let mut items = Vec::new();
@@ -166,7 +165,7 @@ pub(crate) fn open_and_read_with(fs: &ModelFs, options: Options) -> Result<(Wal<
     Ok((wal, state))
 }
 
-/// Opens what a crash left, on a disk that may have been told to fail; whether it opened.
+/// Opens a crashed disk that may have a fault scheduled. Returns whether it opened.
 pub(crate) fn attempt_open(fs: &ModelFs, options: Options) -> Result<bool, String> {
     match open_and_read_with(fs, options) {
         Ok(_) => Ok(true),
@@ -190,12 +189,12 @@ pub(crate) fn segments(fs: &ModelFs) -> Vec<PathBuf> {
 }
 
 impl World {
-    /// A log in a new directory. With `photos`, every moment is remembered from the first call on.
+    /// A log in a new directory. With `records_states`, every moment is recorded from the first call on.
     pub(crate) fn new(seed: u64, photos: bool) -> Self {
-        Self::on(ModelFs::new(seed), photos).expect("a sound disk")
+        Self::on(ModelFs::new(seed), photos).expect("a disk without faults")
     }
 
-    /// A log in what `fs` holds, which is nothing yet or nothing acknowledged.
+    /// A log on `fs`, which is empty or has no acknowledged state.
     pub(crate) fn on(fs: ModelFs, photos: bool) -> Result<Self, String> {
         Self::with(fs, options(), photos)
     }
@@ -214,7 +213,7 @@ impl World {
         Ok(world)
     }
 
-    /// Goes on with what `fs` holds, which is `state`: a story that begins there.
+    /// Continues on `fs`, which holds `state`, with a history that begins there.
     pub(crate) fn take_over(fs: ModelFs, state: &State) -> Result<Self, String> {
         let story = Story::beginning_with(state.clone());
         let mut world = Self { story, ..Self::closed(fs, false) };
@@ -239,14 +238,14 @@ impl World {
         }
     }
 
-    /// Goes on with the same story on another disk: what a crash left of this one.
+    /// Continues the same history on the disk that a crash has left.
     pub(crate) fn recover_on(&mut self, fs: ModelFs) -> Result<(), String> {
         self.close();
         self.fs = fs;
         self.open()
     }
 
-    /// Opens the log; from then on the story is what was found.
+    /// Opens the log. The history continues from the recovered state.
     fn open(&mut self) -> Result<(), String> {
         if self.photos {
             self.fs.record_states();
@@ -271,7 +270,7 @@ impl World {
         }
     }
 
-    /// Lets go of the log, and puts the photos taken so far into their places in the story.
+    /// Drops the log, and pairs each recorded disk with the history of its moment.
     fn close(&mut self) {
         (self.wal, self.chore, self.done) = (None, None, None);
         let known = std::mem::take(&mut self.known);
@@ -320,8 +319,8 @@ impl World {
         }
     }
 
-    /// A step on a disk that may have been told to fail; `false` where it did, and the log with it. An error
-    /// on a disk to which nothing happened is the log's own.
+    /// Runs a step on a disk that may have a fault scheduled. `false`: the fault failed the log. An error without a fault is a
+    /// bug.
     pub(crate) fn attempt(&mut self, act: Act) -> Result<bool, String> {
         match self.act(act) {
             Ok(()) => Ok(true),
@@ -386,7 +385,7 @@ impl World {
     fn install(&mut self, beyond: u64) -> Result<(), String> {
         let state = self.story.now();
         let term = state.hard_state.term.next();
-        // No snapshot holds nothing.
+        // A snapshot needs at least one entry.
         let position = Position { index: Index((state.last().index.0 + beyond).max(1)), term };
         let snapshot = self.publish(position)?;
         let mark = SnapshotMark { snapshot, reset: true };
@@ -402,7 +401,7 @@ impl World {
         writer.publish().map_err(text)
     }
 
-    /// One call of sync; says whether it got anywhere.
+    /// One call of sync. Returns whether it made progress.
     fn sync(&mut self) -> Result<bool, String> {
         let synced = self.wal().sync().map_err(text)?;
         if let Some(through) = synced.through {
@@ -442,7 +441,7 @@ impl World {
         Err(format!("{step:?} does not end"))
     }
 
-    /// Nothing has come for a while.
+    /// The log has been idle for a while.
     fn quiet(&mut self) -> Result<(), String> {
         self.wal().retry_chores();
         self.wal().idle().map_err(text)

@@ -1,5 +1,5 @@
-//! Runs inputs through a fuzz target, on stable:
-//! `cargo run -p raftmap-fuzz-targets --example replay -- TARGET FILE…`. Ends with 1 where one fails.
+//! Runs inputs through a fuzz target, on stable: `cargo run -p raftmap-fuzz-targets --example replay -- TARGET FILE…`. Exits with
+//! 1 if one fails.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool of the tests")]
 
 use std::panic::catch_unwind;

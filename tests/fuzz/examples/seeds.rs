@@ -1,5 +1,5 @@
-//! Writes the inputs to begin with, made by the real encoders:
-//! `cargo run -p raftmap-fuzz-targets --example seeds`. The corpora hold besides what fuzzing has found.
+//! Writes the initial inputs, made by the real encoders: `cargo run -p raftmap-fuzz-targets --example seeds`. The corpora also
+//! hold the inputs that fuzzing has found.
 #![allow(clippy::unwrap_used, clippy::print_stdout, reason = "a tool of the tests")]
 
 use std::net::SocketAddr;
@@ -39,7 +39,7 @@ fn main() {
     spans();
     certificates();
     ["wal_ops", "raft_step", "session_table"].into_iter().for_each(noise);
-    // The numbers of messages that are made.
+    // The choices from which messages are generated.
     noise_behind("message", &[128]);
 }
 
@@ -49,7 +49,7 @@ fn save(target: &str, name: &str, parts: &[&[u8]]) {
     std::fs::write(dir.join(name), parts.concat()).unwrap();
 }
 
-/// Files with no records, few, and a deep index; and bytes of no meaning for the two kinds of edits.
+/// Files with no records, few, and a deep index; and random bytes for the two kinds of edits.
 fn tables() {
     let (fs, dir, name) = (ModelFs::new(1), Path::new("/data"), TableName { after: 0, through: 200 });
     fs.create_dir_all(dir).unwrap();
@@ -91,7 +91,7 @@ fn spans() {
     }
 }
 
-/// Targets that read any bytes as steps begin with bytes of no meaning.
+/// Targets that read any bytes as steps begin with random bytes.
 fn noise(target: &str) {
     noise_behind(target, &[]);
 }
@@ -192,8 +192,8 @@ fn messages() {
     });
 }
 
-/// At each limit that a count has, and one above: hardly any fuzzer comes that far by itself. What no encoder
-/// makes is made of the longest that it does.
+/// Messages at each limit on a count, and one above it: a fuzzer rarely gets that far by itself. Those that no encoder writes are
+/// derived from the longest valid ones.
 fn longest_messages() {
     for count in [ENTRIES_MAX, ENTRIES_MAX + 1] {
         let entries =
@@ -230,7 +230,7 @@ fn longest_messages() {
     let count = (1..).find(|count| announced(*count).is_err()).unwrap();
     let longest = announced(count - 1).unwrap();
     save("message", "announcement_longest", &[&[1], &longest]);
-    // Behind 36 bytes their number, and at the end one more of them: 251, then 2 bytes.
+    // The count is at byte 36, and one more id is added at the end: 251, then 2 bytes.
     let (count, id) = ((count as u16).to_le_bytes(), (count as u16 - 1).to_le_bytes());
     save("message", "announcement_above", &[&[1], &longest[..37], &count, &longest[39..], &[251], &id]);
 }
@@ -347,7 +347,7 @@ fn snapshots() {
     }
 }
 
-/// What it is, then its bytes.
+/// The kind of input, then its bytes.
 fn config() {
     for (number, text) in ["64MiB", "17179869183GiB", "never", "4096", "1.5GiB"].iter().enumerate() {
         save("config", &format!("size_{number}"), &[&[0], text.as_bytes()]);

@@ -1,6 +1,5 @@
-//! What people and members say about who they are: sizes, durations and lists of members on the command line,
-//! a node's settings, names, certificates, and the first words between two members. Nothing panics; what is
-//! taken is written back the same; a member of another cluster, or with other terms, is refused; and no
+//! Settings and identities: sizes, durations and member lists on the command line, a node's settings, names, certificates, and
+//! hellos. Nothing panics, accepted input round-trips, a member of another cluster or with other limits is refused, and no
 //! certificate has two names.
 
 use std::net::SocketAddr;
@@ -31,7 +30,7 @@ mod members;
 #[path = "../../../src/cli/args/size.rs"]
 mod size;
 
-/// Input: what it is, then its bytes.
+/// Input: its kind, then its bytes.
 pub(crate) fn config(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
     match kind % 8 {
@@ -75,7 +74,7 @@ fn list_of_members(text: &str) {
     let listed: Result<Vec<_>, _> = text.split(',').map(members::parse).collect();
     let Ok(listed) = listed else { return };
     let Ok(members) = members::collect_by_id(listed.clone()) else { return };
-    assert_eq!(members.len(), listed.len(), "{text}: a member got lost");
+    assert_eq!(members.len(), listed.len(), "{text}: a member is missing");
     let shown: Vec<_> = members.iter().map(|(id, address)| format!("{id}={address}")).collect();
     let again: Result<Vec<_>, _> = shown.iter().map(|member| members::parse(member)).collect();
     assert!(again.unwrap().into_iter().eq(members.clone()), "{text} is shown as {shown:?}");
@@ -124,12 +123,11 @@ fn name(text: &str) {
     }
 }
 
-/// The parser of X.509 is not ours and copies names; it stays within some times the certificate.
+/// The X.509 parser is a dependency and copies names. Its memory stays within a multiple of the certificate's size.
 fn certificate(der: &[u8]) {
     let read = memory::within(64 * der.len() + memory::SLACK, "a certificate", || read_certificate(der));
     let Ok(certified) = read else { return };
-    // Not every spelling that the parser reads is found here; a verified certificate has one of those that
-    // are.
+    // This search misses some encodings that the parser accepts. A verified certificate uses one that it finds.
     let names = names_in(der);
     assert!(names.is_empty() || names == [certified.name.clone()], "{names:?} are not {certified:?}");
 }
@@ -167,7 +165,7 @@ fn item(der: &[u8]) -> Option<(u8, &[u8], &[u8])> {
     Some((tag, content, behind))
 }
 
-/// Two members meet. Input: the numbers of the first, and in what the second differs.
+/// Two members exchange hellos. Input: the fields of the first, and how the second differs.
 fn hellos(mut input: Input<'_>) {
     let ours = Hello {
         protocol_min: Version(input.below(4) as u32),

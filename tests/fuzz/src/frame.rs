@@ -1,13 +1,12 @@
-//! The stream decoder of the wire: whatever arrives, and in whatever pieces, what comes out are frames that
-//! the encoder makes of it again, no longer than the limit; and memory follows what arrived, never what a
-//! header claims. And the other way round: the frames that were sent come out, and no others.
+//! The wire's stream decoder. For any bytes in any pieces, each decoded frame encodes to the same bytes and is within the limit.
+//! Memory follows the received bytes, never a claimed length. Conversely, exactly the sent frames are decoded.
 
 use raftmap_net::frame::{Decoder, FIRST_USER_KIND, Frame, FrameError, HEADER_LEN, header};
 
 use crate::input::Input;
 use crate::memory;
 
-/// How a stream ended: bytes that were whole frames, and what stopped it.
+/// How a stream ended: the bytes of its complete frames, and the error.
 type End = (usize, Result<(), FrameError>);
 
 /// Input: bytes in a piece, limit (2 bytes), then the stream.
@@ -16,7 +15,7 @@ pub(crate) fn frame(data: &[u8]) {
     let (piece, limit) = (1 + usize::from(input.byte()), usize::from(input.u16()));
     let stream = input.rest();
     check(stream, piece, limit);
-    // Few inputs have the right checksums; so also with them put right.
+    // Few inputs have valid checksums, so test again with the checksums fixed.
     check(&sealed(stream), piece, limit);
     come_back(Input::new(stream), piece);
 }
@@ -45,7 +44,7 @@ fn check(stream: &[u8], piece: usize, limit: usize) {
     let bound = 2 * stream.len() + memory::SLACK;
     let whole = memory::within(bound, "a stream at once", || decode(stream, stream.len().max(1), limit));
     let pieces = memory::within(bound, "a stream in pieces", || decode(stream, piece, limit));
-    assert_eq!(whole, pieces, "what comes out depends on how it came in");
+    assert_eq!(whole, pieces, "the frames depend on how the stream was split");
 }
 
 fn decode(stream: &[u8], piece: usize, limit: usize) -> End {
@@ -62,7 +61,10 @@ fn decode(stream: &[u8], piece: usize, limit: usize) -> End {
                     let again = header(frame.kind, std::slice::from_ref(&frame.payload)).unwrap();
                     let there = &stream[read..read + HEADER_LEN + frame.payload.len()];
                     assert!(there[..HEADER_LEN] == again, "the header is encoded otherwise");
-                    assert!(there[HEADER_LEN..] == frame.payload, "another payload than what came");
+                    assert!(
+                        there[HEADER_LEN..] == frame.payload,
+                        "the payload differs from the received bytes"
+                    );
                     read += there.len();
                 }
             }
@@ -71,7 +73,7 @@ fn decode(stream: &[u8], piece: usize, limit: usize) -> End {
     (read, decoder.finish())
 }
 
-/// The stream with every header made sound: kind and length stay what they are, as far as there are bytes.
+/// The stream with every header made valid. Kind and length stay, as far as there are bytes.
 fn sealed(stream: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = stream;

@@ -1,5 +1,4 @@
-//! Bytes of the fuzzer as numbers and choices. Behind their end everything is 0, so every input means
-//! something.
+//! The fuzzer's bytes as numbers and choices. After their end everything is 0, so every input is valid.
 
 pub(crate) struct Input<'a>(&'a [u8]);
 
@@ -12,7 +11,7 @@ impl<'a> Input<'a> {
         self.0.is_empty()
     }
 
-    /// What is left.
+    /// The remaining bytes.
     pub(crate) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }

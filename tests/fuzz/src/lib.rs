@@ -2,7 +2,7 @@
 //! `tests/fuzz_corpora.rs` replays `fuzz/corpus` through them on stable. Each takes any bytes, and panics
 //! where the code is wrong.
 //!
-//! Whoever links this crate has its heap counted (see [`memory`]), so the targets run one at a time.
+//! Linking this crate installs a counting allocator (see [`memory`]), so the targets run one at a time.
 
 #![allow(
     missing_docs,
@@ -28,7 +28,7 @@ mod table;
 mod wal;
 mod words;
 
-// Models that other tests keep, by the names they call them.
+// Models shared with other tests, under the module names that those use.
 use raftmap::raft;
 #[path = "../../../storage/tests/crash/story.rs"]
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]

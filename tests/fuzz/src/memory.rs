@@ -1,4 +1,4 @@
-//! A heap that is counted, so that a target can say how much a piece of work may take.
+//! A counting allocator, with which a target bounds the memory of a piece of work.
 
 use peak_alloc::PeakAlloc;
 
@@ -15,7 +15,7 @@ pub fn within<T>(bound: usize, what: &str, work: impl FnOnce() -> T) -> T {
     result
 }
 
-/// Does `work`, and tells the most bytes of heap that it held at a time.
+/// Runs `work`, and returns its peak heap usage in bytes.
 pub fn taken<T>(work: impl FnOnce() -> T) -> (T, usize) {
     HEAP.reset_peak_usage();
     let before = HEAP.current_usage();

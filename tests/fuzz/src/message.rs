@@ -1,7 +1,5 @@
-//! Everything that members and clients say to each other, and what the log keeps of it: whatever the bytes
-//! are, reading them does not panic and takes no more memory than they justify; what is read is within its
-//! limits, and its encoder makes the same bytes of it again. And the other way round: a message of any
-//! numbers comes back as it was.
+//! All messages of members and clients, and their forms in the log. Decoding any bytes causes no panic and takes bounded memory.
+//! A decoded message is within its limits, and encodes to the same bytes. Conversely, every generated message round-trips.
 
 use std::fmt::Debug;
 
@@ -31,7 +29,7 @@ const ANNOUNCED_MAX: usize = 2_885;
 /// Memory for each byte of a transaction: a step of 2 bytes takes 80, and half as much again while the list grows.
 const TRANSACTION: usize = 120;
 
-/// Input: which kind of message, then its bytes; from 128 on the numbers of some that are made.
+/// Input: the kind of message, then its bytes. From kind 128 on, the choices for generated messages.
 pub(crate) fn message(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
     match kind {
@@ -47,7 +45,7 @@ pub(crate) fn message(data: &[u8]) {
 /// What follows the start of a pack: its messages are all of its bytes, unless the last one is an error.
 fn packed(content: &[u8]) {
     let frame = [pack::START, content].concat();
-    let messages: Vec<_> = pack::messages(&frame).expect("it starts as one").collect();
+    let messages: Vec<_> = pack::messages(&frame).expect("it has the prefix of a pack").collect();
     let length: usize = messages.iter().flatten().map(|message| 2 + message.len()).sum();
     assert_eq!(length == content.len(), messages.last().is_none_or(Result::is_ok));
     for message in messages.into_iter().flatten() {
@@ -80,7 +78,9 @@ fn read(kind: u8, bytes: &[u8]) {
             if let Some(notice) = Welcome::decode_notice(bytes) {
                 assert!(decode_response(bytes).is_err(), "a notice is no response");
                 assert_eq!(
-                    Welcome::decode_notice(&notice.encode_notice(&ClientHello::OURS).expect("it is short")),
+                    Welcome::decode_notice(
+                        &notice.encode_notice(&ClientHello::OURS).expect("it is within the size limit")
+                    ),
                     Some(notice)
                 );
             }
@@ -124,7 +124,7 @@ fn read(kind: u8, bytes: &[u8]) {
     }
 }
 
-/// A file beside the log, as it is and with its hash behind it: no fuzzer would find that.
+/// A state file, as given and with its hash appended, which no fuzzer would find.
 fn state_file(content: &[u8]) {
     for bytes in [content, &[content, blake3::hash(content).as_bytes()].concat()] {
         let cluster = |bytes: &[u8]| ClusterRecord::decode(bytes).ok_or(());
@@ -150,7 +150,7 @@ fn state_file(content: &[u8]) {
     }
 }
 
-/// Requests and responses are neither stored nor hashed, so a long spelling of a number passes.
+/// Requests and responses are neither stored nor hashed, so non-canonical varints are accepted.
 fn check_any_spelling<T: Debug + PartialEq>(
     bytes: &[u8],
     factor: usize,
@@ -161,7 +161,7 @@ fn check_any_spelling<T: Debug + PartialEq>(
     let bound = factor * bytes.len() + memory::SLACK;
     let Ok(value) = memory::within(bound, "a message", || decode(bytes)) else { return };
     limits(&value);
-    assert_eq!(decode(&encode(&value).expect("what was read can be written")), Ok(value));
+    assert_eq!(decode(&encode(&value).expect("a decoded value can be encoded")), Ok(value));
 }
 
 fn check<T, D, E, B>(
@@ -178,7 +178,7 @@ fn check<T, D, E, B>(
     let bound = factor * bytes.len() + memory::SLACK;
     let Ok(value) = memory::within(bound, "a message", || decode(bytes)) else { return };
     limits(&value);
-    let again = encode(&value).expect("what was read can be written");
+    let again = encode(&value).expect("a decoded value can be encoded");
     assert!(again.as_ref() == bytes, "{value:?} is encoded otherwise");
 }
 
@@ -218,7 +218,7 @@ fn proposal(bytes: &[u8]) {
     );
 }
 
-/// A message with any numbers in it. Its entries stand one behind the other: their places are not sent.
+/// A message with arbitrary numbers. Its entries are contiguous, because their positions are not sent.
 fn made(numbers: &[u8]) {
     let mut input = Input::new(numbers);
     let mut sent = messages::message(&mut input, Term(3));
@@ -273,6 +273,6 @@ fn comes_back<T: Debug + PartialEq>(
     encode: impl FnOnce(&T) -> Result<Bytes, WireError>,
     decode: impl FnOnce(&[u8]) -> Result<T, WireError>,
 ) {
-    let bytes = encode(sent).expect("it is short");
+    let bytes = encode(sent).expect("it is within the size limit");
     assert_eq!(decode(&bytes).as_ref(), Ok(sent));
 }

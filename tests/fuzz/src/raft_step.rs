@@ -1,7 +1,6 @@
-//! One member's protocol core, told anything by anyone: proposals, reads, ticks, syncs, snapshots, crashes,
-//! and messages with any numbers in them. It does not panic and keeps its invariants; term and vote hold over
-//! all its lives; nothing that speaks of durable things leaves before they are durable; and its memory is
-//! bounded, whatever it is told.
+//! One member's Raft core under arbitrary inputs: proposals, reads, ticks, syncs, snapshots, crashes and messages. It does not
+//! panic and keeps its invariants. Term and vote survive restarts, no message claims durability before the sync, and memory is
+//! bounded.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +24,7 @@ use files::{Disk, Queue, frames};
 const ME: NodeId = NodeId(1);
 /// Calls of one input.
 const CALLS_MAX: usize = 500;
-/// The core under these limits, this host, and what the calls of one input leave with both.
+/// The heap of the core under these limits, of this host, and of the calls of one input.
 const MEMORY: usize = 512 * 1024;
 /// Bound of the log, which members pass by less than one entry and the no-ops of new leaders.
 const LOG_BYTES: u64 = 4000;
@@ -80,11 +79,11 @@ struct Member {
     raft: Raft,
     disk: Disk,
     queue: Queue,
-    /// What the core has ever said about itself; terms do not go back, and a vote stays in its term.
+    /// The highest term that the core has reported, with its vote. Terms never decrease, and a vote stays for its term.
     state: HardState,
-    /// Votes that left, by term: one each, over all lives.
+    /// Granted votes, by term: one each, across restarts.
     votes: BTreeMap<Term, NodeId>,
-    /// The last entry handed out in this life.
+    /// The last entry handed out since the last restart.
     delivered: Position,
     applied: Index,
     commit: Index,
@@ -92,7 +91,7 @@ struct Member {
     wanted: BTreeSet<Incarnation>,
 }
 
-/// Three voters who have never said anything.
+/// Starts a core of three voters from its disk.
 fn start(config: &Config, disk: &Disk) -> Raft {
     let membership = Membership { voters: (1..=3).map(NodeId).collect() };
     let restored = Restored {
@@ -104,7 +103,7 @@ fn start(config: &Config, disk: &Disk) -> Raft {
         tail: disk.log.chunk_by(PartialEq::eq).map(|same| same[0].clone()).collect(),
         sealed_through: disk.base().index,
     };
-    Raft::new(config.clone(), restored).expect("what a core wrote, a core takes back")
+    Raft::new(config.clone(), restored).expect("a core restarts from the state that it wrote")
 }
 
 impl Member {
@@ -155,7 +154,7 @@ impl Member {
         }
     }
 
-    /// What another member might well say now: arbitrary numbers seldom get a candidate elected.
+    /// A message that a correct member might send now: arbitrary numbers rarely get a candidate elected.
     fn sensible(&self, input: &mut Input<'_>) -> Message {
         let status = self.raft.status();
         let body = match input.below(6) {
@@ -216,7 +215,7 @@ impl Member {
         self.raft.snapshot_sent(to, result);
     }
 
-    /// Some frames of what was on its way are on the disk; everything else is forgotten.
+    /// Keeps the first `kept` unsynced frames, and loses all other volatile state.
     fn crash(&mut self, kept: usize) {
         let all: Vec<_> = self.queue.iter().flat_map(|(_, batch)| frames(batch)).take(kept).collect();
         all.into_iter().for_each(|frame| self.disk.write(frame));
@@ -233,11 +232,11 @@ impl Member {
     fn take_all_ready(&mut self) {
         let mut rounds = 0;
         while self.raft.has_ready() {
-            let ready = self.raft.ready(&mut self.disk).expect("what was sealed can be read");
+            let ready = self.raft.ready(&mut self.disk).expect("sealed entries can be read");
             self.raft.check_invariants();
             self.take(ready);
             rounds += 1;
-            assert!(rounds < 1_000, "there is always something ready");
+            assert!(rounds < 1_000, "the core never runs out of work");
         }
     }
 
@@ -260,11 +259,11 @@ impl Member {
             self.delivered = entry.position;
         }
         for (id, index) in ready.reads {
-            let asked = self.reads.remove(&id).expect("asked for, and not answered yet");
+            let asked = self.reads.remove(&id).expect("a pending read");
             assert!(index >= asked, "read at {index}, {asked} was committed before");
         }
         for id in ready.reads_failed {
-            self.reads.remove(&id).expect("asked for, and not answered yet");
+            self.reads.remove(&id).expect("a pending read");
         }
         self.wanted.extend(ready.snapshots_wanted);
     }
@@ -273,18 +272,18 @@ impl Member {
     fn check_steady(&mut self) {
         let status = self.raft.status();
         assert!(status.term >= self.state.term, "the term goes back to {}", status.term);
-        assert!(status.term <= TERM_MAX.next(), "term {} is none", status.term);
-        // No message takes a log further than that; what a leader adds itself is one entry a call.
+        assert!(status.term <= TERM_MAX.next(), "term {} is above the maximum", status.term);
+        // No message extends a log beyond this, and a leader adds one entry per call.
         let most = Index(INDEX_MAX.0 + CALLS_MAX as u64);
         assert!(status.last.index <= most && status.committed <= most, "{status:?} is beyond a log");
-        // Of one input: a message raises it by so much at most, a campaign of ours by one.
+        // Within one input, a message raises the term by at most `TERM_JUMP_MAX`, and a campaign by one.
         let risen = status.term.0 - self.state.term.0;
         assert!(risen <= TERM_JUMP_MAX + 1, "the term rises by {risen} to {}", status.term);
         assert!(status.committed >= self.commit, "the commit index goes back to {}", status.committed);
         (self.state.term, self.commit) = (status.term, status.committed);
     }
 
-    /// What leaves speaks of what is on the disk now.
+    /// Checks that a message claims only state that is durable now.
     fn check_durable(&mut self, Outbound { to, message }: &Outbound) {
         let HardState { term, vote } = self.disk.hard_state;
         let asks = matches!(message.body, Body::PreVote { .. } | Body::PreVoteReply { granted: true });

@@ -1,4 +1,4 @@
-//! What clients of Redis send: the commands do not depend on the pieces in which they come, and claimed lengths get no
+//! The requests of Redis clients: the parsed commands do not depend on how the bytes are split, and claimed lengths get no
 //! memory.
 
 use bytes::{Bytes, BytesMut};

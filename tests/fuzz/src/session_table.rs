@@ -1,5 +1,5 @@
-//! Exactly once: any log of requests, with numbers that are mostly near the ones that count, gives what a
-//! naive model gives, entry for entry; and so does a map that was restored from its own snapshot on the way.
+//! Exactly once: any log of requests, mostly with plausible numbers, gives the same outcomes as a naive model, entry for entry.
+//! So does a map that is restored from its own snapshot in between.
 
 use bytes::Bytes;
 use raftmap::kv::{
@@ -89,7 +89,7 @@ fn request(input: &mut Input<'_>, model: &Model) -> Request {
         _ => {
             let (acked, owner) =
                 model.sessions.get(&session.0).map_or((1, owner), |found| (found.acked_below, found.owner));
-            // Somebody else's certificate, now and then.
+            // Sometimes the request comes from another certificate.
             let owner = if kind >= 250 { Owner([9; 16]) } else { owner };
             let sequence = match input.byte() {
                 250.. => input.number(),
@@ -143,7 +143,7 @@ fn restored(map: &StateMachine, piece: usize) -> StateMachine {
     again
 }
 
-// What the model calls its outcomes.
+// Constructors of outcomes, under the names that the model uses.
 
 fn refused(reason: SessionError) -> Outcome {
     Outcome::Refused { reason }

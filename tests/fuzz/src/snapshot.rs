@@ -1,6 +1,5 @@
-//! Snapshots that anybody could have written: a file under a snapshot's name, a file that arrives from a peer
-//! in pieces, and the content that becomes a map. Nothing panics, memory stays bounded, and what is not the
-//! snapshot it claims to be is refused.
+//! Arbitrary snapshots: a file under a snapshot's name, a file that arrives from a peer in pieces, and the content that becomes a
+//! map. Nothing panics, memory stays bounded, and a file that is not the announced snapshot is refused.
 
 use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
@@ -20,7 +19,7 @@ use crate::memory;
 const BUFFERS: usize = 8 * CHUNK;
 const TRAILER: usize = 64;
 
-/// Input: what it is, and then see there.
+/// Input: its kind, then the input of that kind's function.
 pub(crate) fn snapshot(data: &[u8]) {
     let mut input = Input::new(data);
     match input.byte() % 4 {
@@ -33,7 +32,7 @@ pub(crate) fn snapshot(data: &[u8]) {
 
 fn empty_disk() -> ModelFs {
     let fs = ModelFs::new(1);
-    fs.create_dir_all(dir()).expect("a sound disk");
+    fs.create_dir_all(dir()).expect("a disk without faults");
     fs
 }
 
@@ -49,36 +48,35 @@ fn path() -> PathBuf {
     dir().join(file_name(position()))
 }
 
-/// The file is sound or it is not, and that twice; a sound one can be read whole, and its content makes the
-/// same file again.
+/// Two verifications must agree. An intact file can be read whole, and its content gives the same file again.
 fn check_file(file: &[u8]) {
     let fs = ModelFs::new(1);
     fs.put(&path(), file.to_vec());
     let bound = 4 * file.len() + BUFFERS;
     let once = memory::within(bound, "a snapshot file", || verify_file(&fs, &path()));
     let again = verify_file(&fs, &path());
-    assert_eq!(format!("{once:?}"), format!("{again:?}"), "looked at twice, told differently");
+    assert_eq!(format!("{once:?}"), format!("{again:?}"), "two verifications disagree");
     let Ok((id, header)) = once else { return };
     assert!(
         id.position == position() && header.position == position(),
-        "another snapshot than its name says"
+        "the position differs from the file's name"
     );
     assert_eq!(id.length, file.len() as u64);
-    let reader = Reader::open(&fs, dir(), &id).expect("it was found sound");
+    let reader = Reader::open(&fs, dir(), &id).expect("the file was verified");
     let writer = Writer::with_roster(empty_disk(), dir(), header, reader.roster());
-    let mut writer = writer.expect("its header was sound");
+    let mut writer = writer.expect("the header was verified");
     let mut content = 0;
     for chunk in reader.content() {
-        let chunk = chunk.expect("it was found sound");
+        let chunk = chunk.expect("the file was verified");
         content += chunk.len() as u64;
-        writer.write(&chunk).expect("a sound disk");
+        writer.write(&chunk).expect("a disk without faults");
     }
     assert_eq!(content, reader.content_len());
-    assert_eq!(writer.publish().expect("a sound disk"), id, "its content makes another file");
+    assert_eq!(writer.publish().expect("a disk without faults"), id, "its content makes another file");
 }
 
-/// A file that was announced arrives in pieces, is it or is it not. Input: which, what is changed in the
-/// announcement, the sizes of the pieces, and edits.
+/// Receives an announced file in pieces, intact or edited. Input: which file, a change to the announcement, the sizes of the
+/// pieces, and edits.
 fn receive(mut input: Input<'_>) {
     let (real, file) = sound(&mut input);
     let mut announced = *real;
@@ -110,8 +108,7 @@ fn take(fs: &ModelFs, announced: SnapshotId, sent: &[u8], piece: usize) -> Resul
     receiver.publish().map_err(text)
 }
 
-/// A content becomes a map or is refused, the same in pieces of any size; a map it becomes has this content
-/// again.
+/// Content is restored or refused alike in pieces of any size. A restored map has this content again.
 fn restore(mut input: Input<'_>) {
     let piece = 1 + usize::from(input.byte());
     let content = match input.yes() {
@@ -140,7 +137,7 @@ fn fed(content: &[u8], piece: usize) -> Result<StateMachine, raftmap::kv::Restor
     restore.finish()
 }
 
-/// Bytes with some of them changed: where (2 bytes), what (1), how (1); 16 changes at most.
+/// Applies up to 16 changes: offset (2 bytes), value (1), kind (1).
 fn bent(bytes: &[u8], input: &mut Input<'_>) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for _ in 0..16 {
@@ -159,7 +156,7 @@ fn bent(bytes: &[u8], input: &mut Input<'_>) -> Vec<u8> {
     bytes
 }
 
-/// The file as it is, with changes, or with changes and every checksum put right again.
+/// The file unchanged, changed, or changed with all checksums fixed.
 fn edited(file: &[u8], input: &mut Input<'_>) -> Vec<u8> {
     match input.byte() % 4 {
         0 => file.to_vec(),
@@ -172,7 +169,7 @@ fn edited(file: &[u8], input: &mut Input<'_>) -> Vec<u8> {
     }
 }
 
-/// Puts right every checksum of what may be a snapshot's file: header, chunks, trailer. See FORMAT.md.
+/// Fixes every checksum of a possible snapshot file: header, chunks, trailer. See FORMAT.md.
 fn seal(file: &mut [u8]) {
     let length = file.len() as u64;
     let Some(header) =
@@ -202,7 +199,7 @@ fn put_crc(bytes: &mut [u8]) {
     *crc = crc32fast::hash(bytes).to_le_bytes();
 }
 
-/// One of some sound files, and its id.
+/// One of several intact files, and its id.
 fn sound(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
     static FILES: OnceLock<Vec<(SnapshotId, Vec<u8>)>> = OnceLock::new();
     let files = FILES.get_or_init(|| {
@@ -218,7 +215,7 @@ fn sound(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
         .map(|(content, voters, configuration)| file(content, voters, configuration))
         .into()
     });
-    // The long one costs most and has least to tell.
+    // The long file costs the most and finds the least.
     &files[[0, 1, 4, 2, 2, 2, 2, 3][input.below(8)]]
 }
 
@@ -226,9 +223,10 @@ fn file(content: &[u8], voters: u64, configuration: &[u8]) -> (SnapshotId, Vec<u
     let fs = empty_disk();
     let membership = Membership { voters: (1..=voters).map(NodeId).collect() };
     let header = Header { position: position(), cluster: ClusterId([7; 16]), membership };
-    let mut writer = Writer::with_roster(fs.clone(), dir(), header, configuration).expect("a sound disk");
-    writer.write(content).expect("a sound disk");
-    let id = writer.publish().expect("a sound disk");
+    let mut writer =
+        Writer::with_roster(fs.clone(), dir(), header, configuration).expect("a disk without faults");
+    writer.write(content).expect("a disk without faults");
+    let id = writer.publish().expect("a disk without faults");
     (id, fs.peek(&path()).expect("it was published"))
 }
 

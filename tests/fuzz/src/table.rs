@@ -1,5 +1,5 @@
-//! Tables that anybody could have written. No read panics, goes on for ever or takes memory out of proportion to the file. A
-//! table with edited bytes gives its own records or reports damage, unless its checksums were made to fit again.
+//! Arbitrary tables. No read panics, hangs or takes memory out of proportion to the file. A table with edited bytes gives its own
+//! records or reports damage, unless its checksums were fixed.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -27,7 +27,7 @@ const TRAILER: usize = 12;
 /// The version and the value of each key.
 type Records = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
 
-/// Input: what it is; then a file, or records and edits of their table.
+/// Input: its kind; then a file, or records and edits of their table.
 pub(crate) fn table(data: &[u8]) {
     let mut input = Input::new(data);
     let kind = input.below(3);
@@ -49,9 +49,10 @@ pub(crate) fn table(data: &[u8]) {
 /// A table by the real writer, and what its parts hold.
 fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
-    fs.create_dir_all(dir).expect("a sound disk");
+    fs.create_dir_all(dir).expect("a disk without faults");
     let tables = TableDir::new(fs.clone(), dir, DiskId([1; 16]), BlockCache::new(0));
-    let mut writer = tables.with_block_bytes(16 << input.below(4)).create(NAME, 0).expect("a sound disk");
+    let mut writer =
+        tables.with_block_bytes(16 << input.below(4)).create(NAME, 0).expect("a disk without faults");
     let mut parts = [Records::new(), Records::new()];
     for _ in 0..input.below(40) {
         let shape = input.byte();
@@ -64,10 +65,10 @@ fn write(input: &mut Input<'_>) -> (Vec<u8>, [Records; 2]) {
     }
     for (part, records) in [Part::Pairs, Part::Tombstones].into_iter().zip(&parts) {
         for (key, (version, value)) in records {
-            writer.add(Record { part, key, value, version: *version }).expect("a sound disk");
+            writer.add(Record { part, key, value, version: *version }).expect("a disk without faults");
         }
     }
-    writer.publish().expect("a sound disk");
+    writer.publish().expect("a disk without faults");
     (fs.peek(&dir.join(NAME.to_string())).expect("it was published"), parts)
 }
 

@@ -1,4 +1,4 @@
-//! The log on a model disk: opening whatever a directory holds, and living through any steps and crashes.
+//! The log on a model disk: opening arbitrary directories, and surviving arbitrary steps and crashes.
 
 use raftmap_storage::Options;
 use raftmap_storage::fuzz_targets;
@@ -26,8 +26,8 @@ pub(crate) fn wal_open(data: &[u8]) {
     assert!(taken as u64 <= bound, "{taken} bytes of heap for {bytes} bytes of files, {bound} are allowed");
 }
 
-/// Steps, faults and crashes beside a story that knows what must be there: what opens is a state that the log
-/// was once in, no older than the last acknowledged one, and stays.
+/// Steps, faults and crashes, checked against the log's history: the recovered state is one that the log was in, no older than
+/// the last acknowledged one, and it persists.
 ///
 /// Input: the options, then a byte for each step and one or more for its numbers.
 pub(crate) fn wal_ops(data: &[u8]) {
@@ -47,7 +47,7 @@ fn live(mut input: Input<'_>) -> Result<(), String> {
             2..=4 => crash(&mut world, &mut input)?,
             number => {
                 let act = act(number, &mut input, chosen.payload_max);
-                // A log that failed takes nothing more: only a crash helps.
+                // A failed log accepts nothing more until it is reopened.
                 if !world.attempt(act)? {
                     crash(&mut world, &mut input)?;
                 }
@@ -97,8 +97,8 @@ fn fault(input: &mut Input<'_>) -> Fault {
     Fault { on, after: input.below(12) as u64, effect, lasting: false }
 }
 
-/// A crash with any subset of what was not synced, perhaps one more in the middle of the recovery, and a
-/// recovery that gets through. What was opened stays, whatever happens before the next write.
+/// A crash that keeps any subset of the unsynced writes, perhaps another during recovery, and a recovery that completes. The
+/// recovered state must survive any crash before the next write.
 fn crash(world: &mut World, input: &mut Input<'_>) -> Result<(), String> {
     world.fs.heal();
     let mut fs = crashed(&world.fs, input);

@@ -1,4 +1,4 @@
-//! What clients and nodes say to each other, with any numbers in it.
+//! Client requests and responses with arbitrary fields.
 
 use std::net::SocketAddr;
 

@@ -256,7 +256,7 @@ mod tests {
         }
     }
 
-    /// Something in every part.
+    /// A configuration with every field in use.
     fn full() -> Configuration {
         let joining = |id| Role::Joining { replacing: Some(NodeId(id)) };
         let mut configuration = Configuration { cluster_version: Version(3), era: 1, ..one() };

@@ -10,7 +10,7 @@ fn member(number: u8, role: Role) -> (NodeId, Member) {
     (NodeId(u64::from(number)), Member { disk: disk(number), role, address })
 }
 
-/// Nodes on the disks of their own numbers.
+/// Each node's disk id is made of its node id.
 fn configuration(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Configuration {
     let voters = voters.iter().map(|voter| member(*voter, Role::Voter));
     let learners = learners.iter().map(|learner| member(*learner, Role::Learner));
@@ -81,7 +81,7 @@ fn a_seat_is_a_node_on_one_disk() {
     let first = Configuration::first(&[NodeId(1)].into());
     assert!(
         first.has_vote(Incarnation { id: NodeId(1), disk: disk(9) }),
-        "of the first voters no disk is known"
+        "the bootstrap configuration has no disk ids"
     );
 }
 

@@ -9,7 +9,7 @@ fn disk_counts_only_what_is_synced_and_still_stands() {
     let (first, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
     assert_eq!((first, indexes(&batch.entries)), (BatchNumber(1), vec![1, 2, 3]));
     assert!(disk.take_batch(IN_TERM_1, &log, 0).is_none(), "nothing new");
-    // While that is on its way, its last two entries are replaced.
+    // While the batch is in flight, its last two entries are replaced.
     log.truncate(Index(1));
     disk.truncated(Position::new(1, 1));
     log.append(filled(2, 2, 10));
@@ -47,12 +47,12 @@ fn disk_truncates_to_the_lowest_end_and_not_what_it_never_had() {
 fn disk_is_stuck_after_its_time_and_not_before() {
     let log = log(&[1], 1000);
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
-    assert!(!disk.is_stuck(1000, 10), "nothing is on its way");
+    assert!(!disk.is_stuck(1000, 10), "no batch is in flight");
     let (number, _) = disk.take_batch(HardState::default(), &log, 5).unwrap();
     assert!(!disk.is_stuck(15, 10));
     assert!(disk.is_stuck(16, 10));
     disk.record_sync_duration(16, 1000);
-    assert!(!disk.is_stuck(26, 10), "a part of it is durable: the disk is at work");
+    assert!(!disk.is_stuck(26, 10), "a part of the batch is durable, so the disk is working");
     assert!(disk.is_stuck(27, 10));
     disk.synced(number, &mut Vec::new());
     assert!(!disk.is_stuck(1000, 10));
@@ -66,7 +66,7 @@ fn disk_remembers_no_more_of_a_hang_than_counts() {
     assert_eq!(disk.slowest(), 67);
 }
 
-/// A disk that hangs does not gather messages for ever.
+/// A hung disk must not make messages pile up without limit.
 #[test]
 fn disk_holds_back_so_many_messages_until_its_newest_batch_is_durable() {
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
@@ -78,7 +78,7 @@ fn disk_holds_back_so_many_messages_until_its_newest_batch_is_durable() {
         disk.release_held_messages(&mut leaving);
         std::mem::take(&mut leaving).len()
     };
-    assert_eq!(say(&mut disk, 1), 1, "nothing is on its way");
+    assert_eq!(say(&mut disk, 1), 1, "no batch is in flight");
     let (first, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
     assert_eq!(say(&mut disk, 2), 0);
     disk.force_batch();

@@ -55,9 +55,9 @@ fn log_gives_up_only_what_can_be_read_elsewhere() {
     log.check_invariants();
     assert!(read(&log, 2, &mut NoStore).is_err());
     assert_eq!(read(&log, 3, &mut NoStore).unwrap(), [3, 4, 5]);
-    // Older and newer entries never share an answer.
+    // One read never returns both evicted entries and entries in memory.
     assert_eq!(read(&log, 1, &mut store).unwrap(), [1, 2]);
-    // What is below the snapshot leaves for good.
+    // Entries below the snapshot are dropped for good.
     log.compact(Index(4), 0);
     log.check_invariants();
     assert_eq!(log.base(), Position::new(3, 1));

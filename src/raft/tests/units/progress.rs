@@ -17,12 +17,12 @@ fn progress_keeps_to_its_window() {
     progress.sent(Index(6), 10, Index(0));
     assert!(progress.may_send(last));
     progress.sent(Index(7), 10, Index(0));
-    assert!(!progress.may_send(last), "two are on their way");
+    assert!(!progress.may_send(last), "two appends are in flight");
     assert!(progress.accepted(Index(6), false, Index(0), Index(0)));
     assert!(progress.may_send(last));
     progress.sent(Index(8), 100, Index(0));
     assert!(progress.accepted(Index(7), false, Index(0), Index(0)));
-    assert!(!progress.may_send(last), "a hundred bytes are on their way");
+    assert!(!progress.may_send(last), "a hundred bytes are in flight");
     assert!(progress.accepted(Index(8), false, Index(0), Index(0)));
     assert!(!progress.may_send(Index(8)), "nothing is left to send");
 }
@@ -32,7 +32,7 @@ fn progress_believes_no_claim_beyond_what_was_sent() {
     let mut progress = replicating(5);
     assert!(!progress.accepted(Index(6), false, Index(0), Index(0)));
     assert_eq!(progress.matched(), Index(5));
-    assert!(progress.accepted(Index(3), false, Index(0), Index(0)), "late, and of no use");
+    assert!(progress.accepted(Index(3), false, Index(0), Index(0)), "a late acknowledgement");
     assert_eq!(progress.matched(), Index(5));
 }
 
@@ -40,7 +40,7 @@ fn progress_believes_no_claim_beyond_what_was_sent() {
 fn progress_goes_back_by_one_at_least() {
     let mut progress = Progress::new(Index(9), limits(2, 100), 0);
     let mut number = progress.sent(Index(9), 0, Index(0));
-    // A hint that leads nowhere: the follower claims an end at or above what was probed.
+    // A useless hint: the follower claims a last index at or above the probed one.
     for prev in (0..=9).rev() {
         let refusal = progress.rejected(number, Index(prev), Index(9), None, Index(10));
         assert_eq!(refusal, Rejection::BackUp);
@@ -58,31 +58,31 @@ fn progress_names_a_regression_by_what_was_asked_after_the_first_sign() {
     assert_eq!(reject(&mut progress, before), Rejection::BackUp);
     assert_eq!(progress.counted(), Index(0));
     let after = progress.sent(Index(5), 0, Index(0));
-    assert_eq!(reject(&mut progress, before), Rejection::Late, "as late as the first one, for all we know");
-    assert_eq!(reject(&mut progress, after + 1), Rejection::Late, "no answer to anything");
+    assert_eq!(reject(&mut progress, before), Rejection::Late, "this rejection may be as late as the first");
+    assert_eq!(reject(&mut progress, after + 1), Rejection::Late, "no append had this number");
     let expected = Rejection::Regressed { acknowledged: Index(5), shown: Index(2) };
     assert_eq!(reject(&mut progress, after), expected);
     assert_eq!(progress.next(), Index(3));
     progress.sent(Index(4), 0, Index(0));
-    assert!(!progress.accepted(Index(5), false, Index(0), Index(0)), "an answer from before its loss");
+    assert!(!progress.accepted(Index(5), false, Index(0), Index(0)), "a response from before the loss");
     assert!(progress.accepted(Index(4), false, Index(0), Index(0)));
     assert_eq!(progress.counted(), Index(0));
     progress.sent(Index(6), 0, Index(0));
     for number in [before, after] {
-        assert_eq!(reject(&mut progress, number), Rejection::Late, "the loss it shows has its name");
+        assert_eq!(reject(&mut progress, number), Rejection::Late, "this loss was reported already");
     }
-    assert_eq!((progress.matched(), progress.next()), (Index(4), Index(7)), "nothing was thrown back");
+    assert_eq!((progress.matched(), progress.next()), (Index(4), Index(7)), "the progress is unchanged");
     let reject_behind =
         |progress: &mut Progress, number| progress.rejected(number, Index(4), Index(3), None, Index(4));
-    // Overtaken by what came behind it, as it may be from anybody.
+    // A rejection that later responses have overtaken, which can happen with any follower.
     let overtaken = progress.sent(Index(6), 0, Index(0));
-    assert_eq!(reject_behind(&mut progress, overtaken), Rejection::BackUp, "another doubt");
+    assert_eq!(reject_behind(&mut progress, overtaken), Rejection::BackUp, "a new suspicion of data loss");
     assert_eq!(reject_behind(&mut progress, overtaken), Rejection::Late);
     assert!(progress.accepted(Index(6), false, Index(0), Index(0)));
     assert_eq!(progress.counted(), Index(6));
 }
 
-/// Before it holds again what it acknowledged it loses more: that is named too, as the first loss was.
+/// The follower loses more before it has regained the acknowledged entries.
 #[test]
 fn progress_names_a_second_loss_before_the_first_is_made_up_for() {
     let mut progress = replicating(5);
@@ -95,12 +95,12 @@ fn progress_names_a_second_loss_before_the_first_is_made_up_for() {
     assert_eq!(lose(&mut progress, 5, 2), named(2));
     progress.sent(Index(4), 0, Index(0));
     assert!(progress.accepted(Index(4), false, Index(0), Index(0)));
-    assert_eq!(lose(&mut progress, 4, 1), Rejection::BackUp, "it may be a late one");
+    assert_eq!(lose(&mut progress, 4, 1), Rejection::BackUp, "the rejection may be late");
     assert_eq!(lose(&mut progress, 4, 1), named(1));
     assert_eq!((progress.counted(), progress.next()), (Index(0), Index(2)));
 }
 
-/// The follower's log is long enough, and another entry stands where it acknowledged one.
+/// The follower's log is long enough, but has a different entry at an acknowledged index.
 #[test]
 fn progress_takes_another_entry_in_an_acknowledged_place_for_a_loss() {
     let mut progress = replicating(5);
@@ -113,8 +113,8 @@ fn progress_takes_another_entry_in_an_acknowledged_place_for_a_loss() {
     assert_eq!(progress.counted(), Index(0));
 }
 
-/// Several appends were on their way when one was lost: each is refused, and each refusal may be overtaken by
-/// the acknowledgement of what was sent again, by any time.
+/// One of several appends in flight is lost. The others are rejected, and each rejection may arrive after the acknowledgement of
+/// the resent entries.
 #[test]
 fn late_refusals_one_behind_the_other_are_no_regression() {
     let mut progress = replicating(5);
@@ -125,11 +125,11 @@ fn late_refusals_one_behind_the_other_are_no_regression() {
     for (now, number) in (1..).zip(&refused[1..]) {
         progress.heartbeat_due();
         progress.alive(now, 10);
-        assert!(progress.may_send(Index(5)), "asked again");
+        assert!(progress.may_send(Index(5)), "the follower is probed again");
         progress.sent(Index(5), 0, Index(0));
         assert_eq!(reject(&mut progress, *number), Rejection::Late);
     }
     assert!(progress.accepted(Index(5), false, Index(0), Index(0)));
     assert_eq!((progress.counted(), progress.sending()), (Index(5), Sending::Replicate));
-    assert_eq!(reject(&mut progress, refused[9]), Rejection::BackUp, "a new doubt, from the beginning");
+    assert_eq!(reject(&mut progress, refused[9]), Rejection::BackUp, "a new suspicion starts over");
 }

@@ -21,7 +21,8 @@ const SCRIPT: &[Step] = &[
     Unlink,
 ];
 
-/// The calls of the script, each with its kind. Unless all are wanted, those on the log's segments are left out, and most reads.
+/// The calls of the script, each with its kind. Unless the run is exhaustive, those on the log's segments are left out, and most
+/// reads.
 fn calls() -> Vec<(u64, Op)> {
     let mut node = Node::new(false);
     node.log.fs.keep_trace();
@@ -46,13 +47,13 @@ fn fail(nth: u64, op: Op, effect: Effect) {
                     may_stop || op == Op::SyncDir || !op.changes(),
                     "{when}: a full disk stops the node: {failure:?}"
                 );
-                // Another thread has not heard of it yet.
+                // Another thread has not seen the failure yet.
                 let _may_refuse = node.step(Unlink);
                 break;
             }
         }
     }
-    assert!(!node.log.fs.take_injected_faults().is_empty(), "{when} struck nothing");
+    assert!(!node.log.fs.take_injected_faults().is_empty(), "{when}: no fault was injected");
     for disk in outcomes(&node.log.fs, sample(2, 64), nth) {
         let cuts = [Cut::LoseAll, Cut::KeepAll, Cut::Some(nth)];
         let cuts = [&cuts[2..], &cuts[..]][usize::from(exhaustive() || op == Op::SyncDir)];

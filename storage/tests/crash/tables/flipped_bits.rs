@@ -126,7 +126,7 @@ impl Sample {
         ]
     }
 
-    /// Returns whether it is the open that reports the damage.
+    /// Returns whether the open itself reports the damage.
     fn is_refused(&self, when: &str) -> bool {
         match self.dir.open(NAME) {
             Ok(table) => assert_eq!(self.read(&table, when), [false; 6], "{when}: not reported"),
@@ -136,7 +136,7 @@ impl Sample {
         false
     }
 
-    /// Unless all are wanted, one bit of each byte has its turn.
+    /// Unless the run is exhaustive, one bit of each byte is flipped.
     fn flip_all(&self) {
         assert_eq!(self.read(&self.dir.open(NAME).unwrap(), "intact"), [true; 6]);
         let (mut flips, mut refused) = (0, 0);

@@ -101,8 +101,8 @@ fn tables_of(fs: &ModelFs, wal: &Wal<ModelFs>) -> TableDir<ModelFs> {
         .with_block_bytes(256)
 }
 
-/// Starts on what a crash has left, and checks all of it. Returns the index of the recorded snapshot, and how many calls the disk
-/// had seen before the tables' turn.
+/// Starts on a crashed disk, and checks all of it. Returns the index of the recorded snapshot, and the number of calls before the
+/// tables' recovery.
 pub(super) fn start(disk: &ModelFs, story: &Story) -> Result<(u64, u64), String> {
     let (wal, state) = open_and_read(disk)?;
     story.place(&state)?;
@@ -121,7 +121,7 @@ pub(super) fn start(disk: &ModelFs, story: &Story) -> Result<(u64, u64), String>
 }
 
 impl Node {
-    /// With `photos`, the log's world remembers every moment.
+    /// With `records_states`, every moment of the disk is recorded.
     pub(super) fn new(photos: bool) -> Self {
         let mut log = World::new(1, photos);
         Self { dir: tables_of(&log.fs.clone(), log.wal()), log, recorded: 0 }
