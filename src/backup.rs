@@ -731,7 +731,7 @@ mod tests {
 
     /// The other cluster has applied more, so its node is asked first.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_node_of_another_cluster_gives_no_image() {
+    async fn a_backup_is_not_taken_from_a_node_of_another_cluster() {
         let (dir, timeout) = (tempfile::tempdir().unwrap(), Duration::from_secs(60));
         let servers: Vec<SocketAddr> = crate::free_addresses(2).unwrap().into_values().collect();
         let start =
@@ -753,7 +753,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_check_finds_the_ttl_of_an_absent_key() {
+    async fn a_backup_with_a_ttl_for_an_absent_key_fails_its_check() {
         let dir = tempfile::tempdir().unwrap();
         let (map, file) =
             (crate::Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("backup"));
@@ -774,7 +774,7 @@ mod tests {
     }
 
     #[test]
-    fn an_image_counts_only_with_the_id_of_the_cluster() {
+    fn a_backup_image_is_accepted_only_with_the_expected_cluster_id() {
         use raftmap_storage::types::{DiskId, NodeId};
 
         use crate::raft::membership::configuration::{Member, Role};
@@ -806,7 +806,7 @@ mod tests {
     }
 
     #[test]
-    fn without_an_id_the_addresses_of_members_decide() {
+    fn without_a_cluster_id_a_backup_asks_only_servers_listed_as_members() {
         let [leader, follower, stranger] = [1, 2, 3].map(|port| SocketAddr::from(([127, 0, 0, 1], port)));
         let target = TargetCluster {
             members: vec![leader, follower],
@@ -820,7 +820,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_a_killed_backup_left_is_removed() {
+    fn a_backup_removes_only_the_temporary_folders_of_killed_backups() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("map");
         let folder = |name: &str, files: &[&str]| {

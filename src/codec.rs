@@ -348,14 +348,14 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn the_codec_matches_the_golden_bytes() {
         let bytes = encode(&letter(b"hi"), 100).unwrap();
         assert_eq!(bytes, [251, 44, 1, 2, b'h', b'i', 1, 2, b'p', b's']);
         assert_eq!(decode::<Letter>(&bytes, 100), Ok(letter(b"hi")));
     }
 
     #[test]
-    fn the_limit_holds_on_both_sides_and_leaves_the_buffer_alone() {
+    fn an_oversized_message_is_refused_by_encode_and_decode_and_leaves_the_buffer_unchanged() {
         let mut out = vec![7];
         assert_eq!(
             encode_into(&letter(b"hi"), &mut out, 9),
@@ -367,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_may_be_left_over_or_missing() {
+    fn a_truncated_message_or_trailing_bytes_are_refused() {
         let mut bytes = encode(&letter(b"hi"), 100).unwrap();
         for cut in 0..bytes.len() {
             assert!(
@@ -380,21 +380,21 @@ mod tests {
     }
 
     #[test]
-    fn a_length_that_is_not_there_is_refused() {
+    fn a_byte_string_longer_than_its_message_is_refused() {
         // The body claims 2^62 bytes.
         let claim = [1, 253, 0, 0, 0, 0, 0, 0, 0, 64, b'x'];
         assert!(matches!(decode::<Letter>(&claim, 100), Err(CodecError::Malformed { length: 11, .. })));
     }
 
     #[test]
-    fn a_length_that_is_not_there_gets_no_memory() {
+    fn a_string_longer_than_its_message_is_refused_without_an_allocation() {
         // A plain `String` allocates before it is read, unlike `text` and `octets`. This one claims 2^62 bytes.
         let claim = [253, 0, 0, 0, 0, 0, 0, 0, 64, b'x'];
         assert!(matches!(decode::<String>(&claim, 100), Err(CodecError::Malformed { length: 10, .. })));
     }
 
     #[test]
-    fn every_class_of_length_is_read_back() {
+    fn messages_of_every_size_class_round_trip() {
         for length in [0, 0xF00, 0x1000, 0xF_FF00, 0x10_0000, 0x120_0000] {
             let sent = Letter { number: u64::MAX, body: Bytes::from(vec![9; length]), postscript: None };
             let bytes = encode(&sent, MESSAGE_MAX).unwrap();
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn a_value_has_one_spelling() {
+    fn non_canonical_encodings_are_refused() {
         let bytes = encode(&letter(b"hi"), 100).unwrap();
         // 300 in a varint of four bytes instead of two; and of eight.
         for long in [&[252, 44, 1, 0, 0][..], &[253, 44, 1, 0, 0, 0, 0, 0, 0]] {
@@ -433,7 +433,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_have_a_bound() {
+    fn a_list_longer_than_its_bound_is_refused() {
         for (length, fits) in [(0, true), (3, true), (4, false)] {
             let bytes = encode(&Pages { title: "x".into(), numbers: vec![7; length] }, 100).unwrap();
             assert_eq!(decode::<Pages>(&bytes, 100).is_ok(), fits, "{length}");

@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn every_setting_is_checked_against_its_neighbours() {
+    fn each_invalid_or_contradictory_node_setting_is_refused() {
         assert_eq!(config().validate(), Ok(()));
         refuse(|config| config.id = 0, "begin at 1");
         refuse(|config| config.peers = [(2, config.listen)].into(), "not among its own peers [2]");

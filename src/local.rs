@@ -79,7 +79,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn every_part_of_a_node_names_what_it_counts() {
+    async fn every_component_of_a_node_reports_counters_under_its_prefix() {
         let dir = tempfile::tempdir().unwrap();
         let cluster = local_cluster(1, dir.path()).await.unwrap();
         let counters = cluster[0].metrics().await.unwrap().counters;

@@ -58,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn controls_are_escaped_and_scripts_are_not() {
+    fn control_characters_are_escaped_and_non_latin_text_is_not() {
         assert_eq!(text("a\u{1b}\u{9b}\u{7f}\r\n\tb"), "a\\u001b\\u009b\\u007f\\u000d\n\tb");
         assert_eq!(text("\u{202e}\u{2066}\u{2028}\u{200b}"), "\\u202e\\u2066\\u2028\\u200b");
         assert_eq!(inline("a\n\tb"), "a\\u000a\\u0009b");
@@ -68,7 +68,7 @@ mod tests {
     }
 
     #[test]
-    fn json_keeps_its_value() {
+    fn escaping_json_for_display_preserves_its_value() {
         let all = serde_json::Value::from(String::from_iter(char::MIN..='\u{10fff}'));
         let shown = bytes(all.to_string().as_bytes());
         assert!(!shown.contains(acts));

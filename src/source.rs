@@ -229,7 +229,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stream_is_copied_only_while_its_checksums_match_and_there_is_room() {
+    fn a_piped_backup_is_spooled_only_while_its_checksums_match_and_there_is_room() {
         let temp = tempfile::tempdir().unwrap();
         let (dir, path) = (temp.path(), Path::new("pipe"));
         let spool = |input: &mut dyn Read, room| {

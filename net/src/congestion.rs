@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn only_light_loss_on_a_long_link_without_queueing_is_ignored() {
+    fn congestion_control_ignores_only_light_loss_on_a_high_latency_link_without_queueing() {
         let mut path = (PathStats::default(), Instant::now());
         assert!(!is_congested(&mut path, 100, &[36], 33));
         assert!(path.0.on_loss(path.1, 0), "explicit congestion notification");

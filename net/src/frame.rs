@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn golden_bytes() {
+    fn a_wire_frame_matches_the_golden_bytes() {
         let golden = b"rmap\x01\x10\x00\x00\x05\x00\x00\x00\x34\x6d\xed\x33hello";
         assert_eq!(encode(16, b"hello"), golden, "a later version must still read this");
         let frame = decode(golden).unwrap().unwrap();
@@ -229,13 +229,13 @@ mod tests {
     }
 
     #[test]
-    fn parts_are_one_payload() {
+    fn a_header_for_several_parts_equals_the_header_for_their_concatenation() {
         let parts = [Bytes::from_static(b"he"), Bytes::new(), Bytes::from_static(b"llo")];
         assert_eq!(header(16, &parts).unwrap(), encode(16, b"hello")[..HEADER_LEN]);
     }
 
     #[test]
-    fn frames_come_out_whole_however_the_bytes_arrive() {
+    fn frames_decode_alike_however_the_stream_is_split() {
         let stream = [encode(16, b"one"), encode(17, b""), encode(20, &[7; 1024])].concat();
         for step in [1, 2, 3, 15, 16, 17, 40, stream.len()] {
             let mut decoder = Decoder::new(16..=20, 1024);
@@ -252,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_is_found() {
+    fn every_flipped_bit_in_a_wire_frame_is_detected() {
         let sound = encode(16, b"some payload");
         for bit in 0..sound.len() * 8 {
             let mut damaged = sound.clone();
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_length_is_refused_before_it_gets_memory() {
+    fn an_oversized_frame_length_is_refused_without_an_allocation() {
         for length in [1025, u32::MAX] {
             let mut bytes = encode(16, b"");
             bytes[8..12].copy_from_slice(&length.to_le_bytes());
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_names_what_is_wrong_with_it() {
+    fn each_corrupt_frame_header_field_gives_its_own_error() {
         let damage = |at: usize, value: u8| {
             let mut bytes = encode(16, b"x");
             bytes[at] = value;

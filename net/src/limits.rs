@@ -154,12 +154,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_defaults_agree_with_each_other() {
+    fn the_default_transport_limits_are_valid() {
         assert_eq!(Limits::default().validate(), Ok(()));
     }
 
     #[test]
-    fn a_contradiction_is_refused_with_both_numbers() {
+    fn contradictory_transport_limits_are_refused_with_both_values() {
         let limits = Limits { keep_alive: Duration::from_secs(2), ..Limits::default() };
         let refusal = limits.validate().unwrap_err().to_string();
         assert_eq!(refusal, "limit keep_alive (ms) = 2000 must be below idle (ms) = 1500");

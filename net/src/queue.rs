@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn small_frames_leave_together_and_large_parts_uncopied() {
+    async fn small_frames_are_coalesced_and_large_parts_are_not_copied() {
         let queue = open(1 << 20);
         let large = Bytes::from(vec![9; COPY_MAX + 1]);
         queue.push(16, &[Bytes::from_static(b"a"), Bytes::from_static(b"b")]).unwrap();
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_writer_seldom_yields_for_lone_messages_and_always_for_concurrent_ones() {
+    async fn the_send_queue_waits_to_coalesce_concurrent_messages_but_rarely_for_lone_messages() {
         let queue = open(1 << 20);
         let yields = |count, has_company: bool| {
             let yields_once = |_: &u32| {
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_the_writer_holds_still_counts() {
+    async fn bytes_taken_by_the_writer_count_towards_the_queue_limit_until_written() {
         let queue = open(100);
         let payload = [Bytes::from_static(&[0; 34])];
         assert_eq!(queue.push(16, &payload), Ok(()));
@@ -329,7 +329,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_taken_in_parts_makes_room_in_parts() {
+    async fn a_partial_take_frees_queue_space_part_by_part() {
         let queue = open(4 * (COPY_MAX + 100));
         let payload = |byte| [Bytes::from(vec![byte; COPY_MAX + 1])];
         (0..4).for_each(|byte| queue.push(16, &payload(byte)).unwrap());
@@ -344,7 +344,7 @@ mod tests {
     }
 
     #[test]
-    fn what_leaves_room_is_refused_before_what_need_not() {
+    fn a_push_that_must_leave_a_reserve_is_refused_before_an_ordinary_push() {
         let queue = open(100);
         let payload = [Bytes::from_static(&[0; 34])];
         assert_eq!(queue.push_reserving(99, 16, &payload), Ok(()), "the queue was empty");
@@ -353,7 +353,7 @@ mod tests {
     }
 
     #[test]
-    fn a_closed_queue_takes_nothing_and_forgets() {
+    fn a_closed_send_queue_refuses_frames_and_discards_the_queued_frames() {
         let queue = open(1000);
         queue.push(16, &[Bytes::from_static(b"old")]).unwrap();
         queue.close();
@@ -366,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_frame_over_its_own_limit_is_refused() {
+    fn a_frame_over_the_frame_size_limit_is_refused() {
         let queue = SendQueue::new(Bounds { queue: 1000, frame: 3 });
         queue.open();
         assert_eq!(queue.push(16, &[Bytes::from_static(b"1234")]), Err(Rejected::Full));

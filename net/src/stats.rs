@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn doing_it_again_and_again_does_not_fill_a_log() {
+    fn a_repeated_event_is_logged_only_at_powers_of_two() {
         let counters = Counters::default();
         let lines = (1..=1_000).filter(|_| counters.snapshots_refused.increment_and_should_log());
         assert_eq!(lines.collect::<Vec<_>>(), [1, 2, 4, 8, 16, 32, 64, 128, 256, 512]);

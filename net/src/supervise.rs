@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_panic_is_reported_once() {
+    async fn several_task_panics_are_reported_once() {
         let (tasks, reports) = tasks();
         for _ in 0..2 {
             tasks.spawn("test", async {
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_ended_or_aborted_task_is_no_panic() {
+    async fn a_finished_or_aborted_task_is_not_reported_as_a_panic() {
         let (tasks, reports) = tasks();
         tasks.spawn("ends", async {});
         let mut set = tokio::task::JoinSet::new();

@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_connection_is_busy_only_while_its_resets_come_quickly() {
+    fn a_connection_counts_as_busy_only_while_its_timer_is_reset_often() {
         let mut now = Instant::now();
         let mut reset_rate = ResetRate { since: now, resets: 0, is_busy: false };
         let mut busy_after = |gap_us| {

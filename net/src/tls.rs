@@ -536,7 +536,7 @@ mod tests {
 
     /// The standard verifier is that of every Redis listener, and of the QUIC port of earlier releases.
     #[test]
-    fn only_this_release_s_verifier_accepts_a_restricted_client_and_only_of_its_own_ca() {
+    fn a_restricted_client_passes_only_the_raftmap_verifier_and_only_with_a_trusted_ca() {
         let (ours, theirs) = (crate::Authority::new().unwrap(), crate::Authority::new().unwrap());
         let verifier = ClocklessVerifier::of(&ours.issue(&Role::Node(1)).unwrap()).unwrap();
         let verdicts = |authority: &crate::Authority, name: &str| {

@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_window_that_limits_its_client_on_a_long_link_grows() {
+    fn a_receive_window_grows_only_if_it_limits_a_client_on_a_high_latency_link() {
         let size = |rtt, bytes| Link::new(&credit(WINDOW_MAX), &credit(WINDOW_MAX)).carry(4, rtt, bytes);
         assert_eq!(size(RTT, usize::MAX), WINDOW_MAX);
         assert_eq!(size(50 * RTT, usize::MAX), WINDOW_MAX);
@@ -151,7 +151,7 @@ mod tests {
     }
 
     #[test]
-    fn all_windows_together_stay_within_their_share() {
+    fn all_receive_windows_together_stay_within_their_memory_budget() {
         let (share, all) = (credit(2 * WINDOW_MAX), credit(4 * WINDOW_MAX));
         let mut links: Vec<_> = (0..4).map(|_| Link::new(&share, &all)).collect();
         let sizes: Vec<_> = links.iter_mut().map(|link| link.carry(9, RTT, usize::MAX)).collect();
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_that_narrows_keeps_its_credit_until_the_excess_is_read() {
+    fn a_shrinking_receive_window_keeps_its_credit_until_the_excess_is_read() {
         let (share, all) = (credit(WINDOW_MAX), credit(WINDOW_MAX));
         let mut link = Link::new(&share, &all);
         link.carry(9, RTT, usize::MAX);
@@ -176,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn windows_leave_credit_for_requests() {
+    fn the_budget_for_receive_windows_leaves_credit_for_requests() {
         assert_eq!(share(&Limits::default()), 32 << 20);
         assert_eq!(share(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }), 1 << 20);
     }

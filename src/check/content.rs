@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_make_the_whole() {
+    fn fingerprints_of_two_parts_combine_to_the_fingerprint_of_the_whole() {
         let text: Vec<u8> = (0..=255).cycle().take(3_000).collect();
         let whole = Content::of(&text);
         let prefixes = PrefixFingerprints::of(&text);
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn differences_show() {
+    fn different_values_have_different_fingerprints() {
         for (a, b) in
             [("ab", "ba"), ("a", ""), ("\0", ""), ("\0\0", "\0"), ("a;b;", "a;c;"), ("x\u{1}", "x\0")]
         {
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn sums_stay_below_the_prime() {
+    fn modular_sums_and_products_wrap_at_the_prime() {
         assert_eq!(add_mod_prime(PRIME - 1, 1), 0);
         assert_eq!(multiply_mod_prime(PRIME - 1, PRIME - 1), 1, "minus one squared");
         assert_eq!(multiply_mod_prime(1 << 60, 2), 1, "2^61 is one more than the prime");

@@ -96,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_counts_for_itself() {
+    fn each_kind_of_violation_is_counted_separately() {
         for (kind, name) in Kind::ALL {
             let mut findings = Findings::default();
             assert!(findings.is_clean());
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn examples_are_bounded_and_counts_are_not() {
+    fn violation_descriptions_are_capped_and_violation_counts_are_not() {
         let mut findings = Findings::default();
         (0..100).for_each(|number| findings.note(Kind::Lost, || number.to_string()));
         assert_eq!((findings.total(), findings.examples.len()), (100, EXAMPLES_MAX));

@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn histories_with_numbers_of_their_own_are_joined() {
+    fn merging_histories_translates_their_key_ids() {
         let (mut one, mut other) = (History::default(), History::default());
         let (a, b) = (one.key(b"a"), one.key(b"b"));
         assert_eq!((a, one.key(b"a")), (KeyId(0), KeyId(0)));
@@ -269,7 +269,7 @@ mod tests {
     }
 
     #[test]
-    fn an_outcome_may_come_later() {
+    fn the_outcome_of_a_recorded_operation_can_be_set_later() {
         let mut history = History::default();
         let key = history.key(b"a");
         let position = history.push(get(key));
@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn an_operation_is_small() {
+    fn a_recorded_operation_takes_at_most_88_bytes() {
         assert!(size_of::<Operation>() <= 88, "{} bytes", size_of::<Operation>());
     }
 }

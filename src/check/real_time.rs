@@ -30,7 +30,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_rises_with_what_had_returned() {
+    fn the_real_time_floor_is_the_highest_position_that_had_returned() {
         let floor = RealTimeFloor::new(vec![(20, 3), (10, 5), (30, 7)]);
         let at: Vec<u64> = [0, 10, 11, 20, 21, 30, 31].into_iter().map(|invoked| floor.at(invoked)).collect();
         assert_eq!(

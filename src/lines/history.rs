@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn every_operation_comes_back_as_it_was() {
+    fn every_operation_round_trips_through_a_history_line() {
         let strange: &[u8] = &[0xff, 0, b'"'];
         for value in [b"text\n\"".as_slice(), strange, b""] {
             let content = Content::of(value);
@@ -343,14 +343,14 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_the_fields_that_the_reference_names() {
+    fn a_history_line_has_the_documented_fields() {
         let put = operation(Call::Put(Content::of(b"x")), done(Reply::Stored { version: 7 }));
         let expected = r#"{"client":3,"index":7,"invoked_ns":10,"key":"k","operation":"put","result":{"version":7},"returned_ns":20,"value":"x"}"#;
         assert_eq!(line(&put, b"k", Some(b"x")), expected);
     }
 
     #[test]
-    fn an_operation_may_have_a_line_for_its_begin_and_one_for_its_end() {
+    fn an_invocation_line_and_a_return_line_merge_into_one_operation() {
         let begun = operation(Call::Put(Content::of(b"x")), Outcome::Unknown);
         let ended = Operation { outcome: done(Reply::Stored { version: 7 }), ..begun };
         let text = [begun, ended].map(|operation| line(&operation, b"k", Some(b"x"))).join("\n");
@@ -365,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_get_of_a_key_is_its_last() {
+    fn the_get_with_the_highest_index_becomes_the_final_read_of_its_key() {
         let get = |index, value: &str| {
             let reply = Reply::Found { version: 2, value: Content::of(value.as_bytes()) };
             let outcome = Outcome::Done { returned_ns: 20, index, reply };
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line() {
+    fn an_invalid_history_line_is_reported_with_its_number_and_reason() {
         let good = line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
         for (bad, words) in [
             ("{", "EOF"),
@@ -408,7 +408,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_begin_with_a_mark_and_says_where_it_was_cut_off() {
+    fn a_history_file_may_have_a_byte_order_mark_and_reports_a_truncated_line() {
         let good = line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
         assert_eq!(read(format!("\u{feff}{good}\r\n").as_bytes()).expect("a history").len(), 1);
         let error = read(format!("{good}\n{}", &good[..40]).as_bytes()).map(|_| ()).expect_err("cut off");
@@ -416,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_has_a_longest() {
+    fn an_overlong_line_is_refused() {
         let error = read(std::io::Cursor::new(vec![b' '; LINE_MAX + 1])).map(|_| ()).expect_err("too long");
         assert!(error.to_string().contains("is longer than"), "{error}");
     }

@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_come_back_as_they_were() {
+    fn exported_pairs_round_trip_and_a_missing_trailer_is_detected() {
         let strange: &[u8] = &[0xff, 0, b'"'];
         let pairs = [(b"a\n".to_vec(), b"x".to_vec()), (strange.to_vec(), strange.to_vec())];
         let mut lines: Vec<String> =
@@ -359,7 +359,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_others_save_it() {
+    fn an_export_resaved_with_crlf_a_bom_or_other_number_formats_is_read() {
         let expected = (vec![(b"a".to_vec(), b"x".to_vec())], true);
         for text in [
             "{\"key\":\"a\",\"value\":\"x\",\"version\":3}\n{\"pairs\":1,\"index\":3}\n",
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named_with_its_line() {
+    fn an_invalid_export_line_is_reported_with_its_number_and_reason() {
         let good = r#"{"key":"a","value":"x"}"#;
         for (bad, message) in [
             ("[", "a line has one pair"),

@@ -185,7 +185,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_part_has_its_words() {
+    fn each_transaction_condition_and_step_parses_from_its_json_line() {
         let check = |text: &str, part: Part| {
             let lines = read(text.as_bytes(), 9).unwrap();
             assert_eq!(lines, [Line { line: 1, key: b"k".to_vec(), part, ttl: None }], "{text}");
@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn a_mistake_is_named_with_its_line() {
+    fn an_invalid_transaction_line_is_reported_with_its_number_and_reason() {
         let check = |text: &str, message: &str| {
             let error =
                 read(format!("{{\"do\":\"delete\",\"key\":\"k\"}}\n\n{text}\n").as_bytes(), 2).unwrap_err();

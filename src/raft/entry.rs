@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn kinds_are_told_by_the_first_byte() {
+    fn the_first_payload_byte_determines_the_entry_kind() {
         let check = |payload: &[u8], expected: Result<Kind, KindError>| assert_eq!(kind(payload), expected);
         check(&[], Err(KindError::Empty));
         check(&[0], Ok(Kind::NoOp));
@@ -324,19 +324,19 @@ mod tests {
     }
 
     #[test]
-    fn span_bytes_are_fixed_for_ever() {
+    fn span_encoding_matches_the_golden_bytes() {
         assert_eq!(span_of(3, b"abc"), [&[4, 2][..], b"abc", &[0; 187]].concat());
         assert_eq!(span_of(2, &[7; 200]), [&[4, 1][..], &[7; 200]].concat());
     }
 
     #[test]
-    fn a_command_keeps_its_body() {
+    fn a_command_payload_decodes_to_its_body() {
         assert_eq!(command_body(&command(b"put")), Some(Bytes::from_static(b"put")));
         assert_eq!(command_body(&no_op()), None);
     }
 
     #[test]
-    fn bootstrap_bytes_are_fixed_for_ever() {
+    fn bootstrap_encoding_matches_the_golden_bytes() {
         let bytes = bootstrap().encode().unwrap();
         let mut golden = vec![2, 1];
         golden.extend([7; 16]);
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_refuses_every_cut_and_every_addition() {
+    fn a_truncated_or_extended_bootstrap_entry_is_refused() {
         let bytes = bootstrap().encode().unwrap();
         for length in 0..bytes.len() {
             assert_eq!(Bootstrap::decode(&bytes[..length]), Err(BootstrapError::Short), "cut to {length}");
@@ -358,7 +358,7 @@ mod tests {
     }
 
     #[test]
-    fn bootstrap_refuses_what_is_out_of_range() {
+    fn a_bootstrap_entry_with_out_of_range_fields_is_refused() {
         let none = Bootstrap { voters: BTreeSet::new(), ..bootstrap() };
         assert_eq!(none.encode(), Err(BootstrapError::Voters(0)));
         let many = Bootstrap { voters: (1..=65).map(NodeId).collect(), ..bootstrap() };

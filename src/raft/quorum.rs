@@ -32,7 +32,7 @@ mod tests {
     }
 
     #[test]
-    fn a_majority_has_reached_the_value_in_the_middle() {
+    fn the_value_reached_by_a_majority_is_the_lower_median() {
         let check = |values: &[u64], expected| assert_eq!(reached(values.to_vec()), expected, "{values:?}");
         check(&[], 0);
         check(&[7], 7);

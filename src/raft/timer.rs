@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn timeouts_fill_their_range_and_differ_by_seed() {
+    fn election_timeouts_cover_their_range_and_differ_by_seed() {
         let drawn = |seed| {
             let mut random = Random::new(seed);
             (0..200).map(|_| random.between((10, 20))).collect::<Vec<_>>()
@@ -81,7 +81,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timer_fires_at_its_timeout() {
+    fn the_election_timer_fires_at_its_timeout() {
         let mut timer = Timer::new(&mut Random::new(0), (3, 3));
         assert_eq!([timer.tick(), timer.tick(), timer.tick()], [false, false, true]);
     }

@@ -222,7 +222,7 @@ fn destroy_header(file: &Path) {
 }
 
 #[test]
-fn different_ids_are_refused_wherever_they_are_recorded() {
+fn restore_sources_with_different_cluster_ids_are_refused_wherever_the_id_is_recorded() {
     let sources = Sources::new();
     sources.dir("x", &Log::new(2).id(X).puts("x", 20));
     sources.dir("configuration", &Log::new(3).id(Y).puts("y", 1));
@@ -236,7 +236,7 @@ fn different_ids_are_refused_wherever_they_are_recorded() {
 }
 
 #[test]
-fn an_unreadable_source_between_two_others_hides_no_difference() {
+fn an_unreadable_restore_source_does_not_hide_a_cluster_mismatch() {
     let (sources, log) = (Sources::new(), Log::new(2).puts("x", 5));
     fs::write(sources.path("cut"), "RAFTSNP").unwrap();
     sources.dir("ours", &log);
@@ -249,7 +249,7 @@ fn an_unreadable_source_between_two_others_hides_no_difference() {
 }
 
 #[test]
-fn a_corrupt_or_cut_snapshot_still_shows_its_cluster() {
+fn a_corrupt_or_truncated_snapshot_still_identifies_its_cluster() {
     let sources = Sources::new();
     sources.backup("x", &Log::new(2).id(X).puts("x", 15));
     let y = Log::new(2).id(Y).puts("y", 30);
@@ -271,7 +271,7 @@ fn a_snapshot_of_another_cluster_in_a_data_directory_is_refused() {
 }
 
 #[test]
-fn a_source_that_cannot_be_identified_adds_no_entries() {
+fn a_restore_takes_no_entries_from_a_source_of_an_unknown_cluster() {
     let (sources, y) = (Sources::new(), Log::new(2).id(Y).puts("y", 30));
     destroy_header(&sources.compacted("nameless", &y, 12));
     sources.backup("x", &Log::new(2).id(X).puts("x", 15));
@@ -285,7 +285,7 @@ fn a_source_that_cannot_be_identified_adds_no_entries() {
 }
 
 #[test]
-fn a_source_that_cannot_be_identified_gives_no_snapshot() {
+fn a_restore_takes_no_snapshot_from_a_source_of_an_unknown_cluster() {
     let (sources, x) = (Sources::new(), Log::new(2).id(X).puts("x", 30));
     sources.compacted("x", &x, 8);
     sources.corrupt("x", 10);
@@ -299,7 +299,7 @@ fn a_source_that_cannot_be_identified_gives_no_snapshot() {
 
 /// Two of three data directories are lost, and the two empty nodes bootstrap a second cluster.
 #[test]
-fn a_source_without_an_id_outranks_only_a_cluster_that_named_its_disk() {
+fn a_newer_source_without_a_cluster_id_is_used_only_if_a_configuration_lists_its_disk() {
     let sources = Sources::new();
     let disk = sources.dir("second", &Log::new(3).term(4));
     sources.dir("first", &Log::new(2).id(X).puts("x", 20));
@@ -312,7 +312,7 @@ fn a_source_without_an_id_outranks_only_a_cluster_that_named_its_disk() {
 }
 
 #[test]
-fn an_empty_cluster_with_an_id_does_not_push_out_a_longer_log_without_one() {
+fn a_restore_refuses_to_prefer_an_empty_cluster_with_an_id_to_a_longer_log_without_an_id() {
     let sources = Sources::new();
     sources.dir("old", &Log::new(2).puts("x", 20));
     sources.dir("new", &Log::new(3).id(Y));
@@ -329,7 +329,7 @@ fn sources_that_differ_at_one_index_and_term_are_refused() {
 }
 
 #[test]
-fn a_snapshot_must_match_the_map_that_another_source_computes() {
+fn a_restore_refuses_a_snapshot_that_differs_from_another_sources_replayed_map() {
     let (sources, ours, theirs) = (Sources::new(), Log::new(2).puts("x", 20), Log::new(2).puts("y", 7));
     sources.dir("log", &ours);
     sources.backup("theirs", &theirs);
@@ -340,7 +340,7 @@ fn a_snapshot_must_match_the_map_that_another_source_computes() {
 }
 
 #[test]
-fn an_equal_map_links_a_backup_of_level_1_to_its_cluster() {
+fn a_backup_without_a_cluster_id_is_matched_to_its_cluster_by_an_equal_map() {
     let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 20));
     sources.dir("log", &log);
     sources.backup("backup", &log.up_to(10));
@@ -349,7 +349,7 @@ fn an_equal_map_links_a_backup_of_level_1_to_its_cluster() {
 }
 
 #[test]
-fn backups_without_an_id_are_not_taken_for_one_cluster() {
+fn backups_without_a_cluster_id_are_not_assumed_to_be_of_one_cluster() {
     let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 5));
     sources.backup("long", &log);
     sources.backup("other", &Log::new(3).id_entry(Y).puts("y", 1));
@@ -360,7 +360,7 @@ fn backups_without_an_id_are_not_taken_for_one_cluster() {
 }
 
 #[test]
-fn the_newest_log_must_have_what_another_source_knew_to_be_committed() {
+fn a_restore_refuses_a_newest_log_that_lacks_an_entry_committed_in_another_source() {
     let (sources, log) = (Sources::new(), Log::new(2).id(X).puts("x", 10));
     sources.backup("backup", &log);
     sources.dir("shorter", &log.up_to(6).term(3));
@@ -374,7 +374,7 @@ fn the_newest_log_must_have_what_another_source_knew_to_be_committed() {
 }
 
 #[test]
-fn an_id_that_was_never_committed_does_not_split_a_cluster() {
+fn an_uncommitted_cluster_id_does_not_make_two_sources_different_clusters() {
     let sources = Sources::new();
     let disk =
         sources.dir("configuration", &Log::new(2).configuration(X.origin(None), ELSEWHERE).puts("x", 1));
@@ -393,7 +393,7 @@ fn an_id_that_was_never_committed_does_not_split_a_cluster() {
 }
 
 #[test]
-fn the_id_that_a_released_leader_draws_replaces_the_id_of_level_1() {
+fn the_cluster_id_drawn_by_an_old_release_supersedes_the_id_of_cluster_version_1() {
     let (sources, log) = (Sources::new(), Log::new(2).id_entry(X).puts("x", 3));
     let disk = sources.dir("behind", &log);
     sources.record("behind", X);
@@ -408,7 +408,7 @@ fn the_id_that_a_released_leader_draws_replaces_the_id_of_level_1() {
 }
 
 #[test]
-fn a_result_that_ends_below_a_source_says_so() {
+fn a_restore_reports_the_sources_that_reach_beyond_its_result() {
     let (sources, log) = (Sources::new(), Log::new(2).id(X).puts("x", 10));
     sources.dir("long", &log);
     sources.dir("newer", &log.up_to(6).term(3));
@@ -423,7 +423,7 @@ fn a_result_that_ends_below_a_source_says_so() {
 }
 
 #[test]
-fn a_quarantined_log_is_mentioned_unless_it_is_a_source() {
+fn a_restore_reports_a_quarantined_log_that_is_not_among_its_sources() {
     let sources = Sources::new();
     sources.dir("1", &Log::new(2).id_entry(X).puts("x", 3));
     let (dir, damaged) = (sources.path("1"), sources.path("1").join(DAMAGED));

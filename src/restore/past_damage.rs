@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn beside_any_damaged_block_each_pair_is_right_or_named_as_lost() {
+    fn an_export_past_a_damaged_block_gives_each_pair_correctly_or_reports_it_lost() {
         let (temp, mut random) = (tempfile::tempdir().unwrap(), Random::new(1));
         let dir = TableDir::new(OsFs, temp.path(), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(64);
         let log = Vec::from_iter((1..=ENDS[3]).map(|index| entry(index, &mut random)));

@@ -117,7 +117,7 @@ fn a_table_that_fails_after_it_was_verified_fails_the_scan_and_the_restore() {
 }
 
 #[test]
-fn tables_are_read_without_the_log_but_a_snapshot_file_not_without_its_directory() {
+fn a_restore_reads_tables_without_their_log_but_refuses_their_snapshot_file_alone() {
     let temp = tempfile::tempdir().unwrap();
     let dir = member(temp.path(), 1);
     let snapshot = dir.join(raftmap_storage::snapshot::file_name(agreed(ENDS[2]).position));
@@ -178,7 +178,7 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
 }
 
 #[test]
-fn a_backup_of_another_history_is_told_from_a_directory_with_tables() {
+fn a_restore_detects_a_backup_that_diverges_from_a_directory_with_tables() {
     let temp = tempfile::tempdir().unwrap();
     let mut other = maps()[&100].clone();
     other.pass_to(agreed(140).position);

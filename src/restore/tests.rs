@@ -118,7 +118,7 @@ fn damage(dir: &Path, random: &mut Random) {
 
 /// With any damage the result is a committed state, and it is the latest if one log is intact.
 #[test]
-fn what_is_put_together_was_agreed_on() {
+fn a_restore_from_damaged_logs_yields_only_committed_state() {
     let maps = maps();
     let (mut short, mut healed) = (0, 0);
     for seed in 0..12 {
@@ -156,7 +156,7 @@ fn what_is_put_together_was_agreed_on() {
 
 /// The truncation and the replacing entries are lost. The old entries look intact, but are not part of the history.
 #[test]
-fn what_was_replaced_in_a_lost_part_of_a_log_does_not_count() {
+fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let dirs = [temp.path().join("1"), temp.path().join("2")];
     for (dir, id) in dirs.iter().zip(1..) {
@@ -230,7 +230,7 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
 }
 
 #[test]
-fn a_span_without_its_header_is_missing_from_its_first_index() {
+fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
     let lost: [(&[u64], u64); 4] = [(&[14], 10), (&[14, 19], 10), (&[9, 19], 3), (&[22], 20)];
     for (lost, missing) in lost {
         let temp = tempfile::tempdir().unwrap();
@@ -261,7 +261,7 @@ fn a_span_without_its_header_is_missing_from_its_first_index() {
 }
 
 #[test]
-fn a_backup_with_later_content_is_not_passed_over() {
+fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
     use raftmap_storage::snapshot::{Header, Writer, file_name};
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
@@ -275,7 +275,7 @@ fn a_backup_with_later_content_is_not_passed_over() {
 }
 
 #[test]
-fn a_new_era_begins_with_one_member_and_leaves_the_sources_alone() {
+fn a_restore_creates_a_one_member_cluster_and_leaves_its_sources_unchanged() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     let (old, new) = (temp.path().join("old"), temp.path().join("new"));
     member(&old, 1, &mut Random::new(1), LAST, &maps);

@@ -69,7 +69,7 @@ mod tests {
     use crate::os::OsFs;
 
     #[test]
-    fn a_full_disk_keeps_nobody_from_starting() {
+    fn a_full_disk_does_not_fail_the_boot_counter() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
         assert_eq!(count(&fs, dir).unwrap(), 1);
@@ -78,7 +78,7 @@ mod tests {
     }
 
     #[test]
-    fn a_count_that_may_not_be_durable_is_an_error() {
+    fn a_failed_write_of_the_boot_counter_is_an_error() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
         for call in 0..6 {
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn counts_on_and_begins_again_where_it_was_damaged() {
+    fn the_boot_counter_increments_and_restarts_after_damage() {
         let dir = tempfile::tempdir().unwrap();
         let next = || count(&OsFs, dir.path()).unwrap();
         assert_eq!((next(), next(), next()), (1, 2, 3));

@@ -53,7 +53,7 @@ mod tests {
     use crate::{Identity, Options};
 
     #[test]
-    fn a_directory_that_lacks_something_does_not_open_and_can_be_set_aside() {
+    fn a_directory_marked_as_stale_refuses_to_open_until_it_is_quarantined() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/data"));
         let identity = Identity { cluster: ClusterId([1; 16]), node: NodeId(1) };
         let open = || crate::open(fs.clone(), dir, identity, Options::new(Some(1), 100));

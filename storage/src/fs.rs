@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn an_interrupted_or_short_call_goes_on_where_it_was() {
+    fn interrupted_and_short_reads_and_writes_are_resumed() {
         let file = Restless::default();
         write_all_at(&file, b"whole", 0).unwrap();
         let mut read = [0; 5];
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn no_progress_is_an_error_and_never_a_gap() {
+    fn a_read_or_write_of_zero_bytes_is_an_error() {
         let file = Restless { full: true, ..Restless::default() };
         assert_eq!(write_all_at(&file, b"x", 0).unwrap_err().kind(), io::ErrorKind::WriteZero);
         assert_eq!(read_exact_at(&file, &mut [0], 0).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);

@@ -262,7 +262,7 @@ mod tests {
     use crate::types::{ClusterId, Membership, Position};
 
     #[test]
-    fn a_file_is_known_by_its_first_bytes() {
+    fn the_kind_of_a_file_is_detected_from_its_first_bytes() {
         let check =
             |head: &[u8], words: &str| assert!(Kind::of_head(head).to_string().contains(words), "{words}");
         let at = |offset: usize, magic: &[u8]| [&vec![0; offset], magic].concat();
@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_stays_one_through_damage_but_not_through_a_change_of_its_length() {
+    fn a_damaged_backup_is_still_detected_as_a_backup_and_a_resized_backup_as_altered() {
         let (fs, dir, position) = (ModelFs::new(1), Path::new("/d"), Position::new(1, 1));
         fs.create_dir_all(dir).unwrap();
         let header =

@@ -178,7 +178,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn has_these_bytes_and_no_flipped_bit_passes() {
+    fn the_node_file_matches_the_golden_bytes_and_detects_every_flipped_bit() {
         let identity = Identity { cluster: ClusterId([0xC1; 16]), node: NodeId(7) };
         let node = NodeFile::new(DiskId([0xD5; 16]), identity);
         let bytes = node.encode();

@@ -199,7 +199,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_with_a_second_name_is_not_retired() {
+    fn a_hard_linked_segment_is_not_recycled() {
         let dir = tempfile::tempdir().unwrap();
         let [segment, copy] = ["segment", "copy"].map(|name| dir.path().join(name));
         fs::write(&segment, "frames").unwrap();

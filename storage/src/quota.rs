@@ -180,7 +180,7 @@ mod tests {
     use crate::os::OsFs;
 
     #[test]
-    fn files_grow_until_their_directory_is_full_and_again_when_there_is_room() {
+    fn files_stop_growing_at_the_directory_quota_and_resume_when_space_is_freed() {
         let dir = tempfile::tempdir().unwrap();
         let fs = Quota::new(OsFs, 100);
         let (path, ballast) = (dir.path().join("a"), dir.path().join("ballast"));
@@ -204,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn a_directory_that_was_overfull_before_has_no_room_and_keeps_what_it_has() {
+    fn a_directory_already_over_its_quota_allows_overwrites_but_no_growth() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a");
         std::fs::write(&path, [7; 200]).unwrap();
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_has_gone_takes_nothing_and_one_that_cannot_be_asked_is_an_error() {
+    fn the_quota_ignores_a_vanished_file_but_reports_other_open_errors() {
         let dir = tempfile::tempdir().unwrap();
         let fs = Quota::new(OsFs, 100);
         std::fs::write(dir.path().join("a"), [7; 60]).unwrap();

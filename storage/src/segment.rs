@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn header_has_these_bytes() {
+    fn the_segment_header_matches_the_golden_bytes() {
         let hex: String = header().encode().iter().map(|byte| format!("{byte:02x}")).collect();
         assert_eq!(
             hex,
@@ -289,7 +289,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_of_the_header_block_is_noticed() {
+    fn every_flipped_bit_in_a_segment_header_is_detected() {
         let whole = block(&header());
         for bit in 0..whole.len() * 8 {
             let mut bytes = whole.clone();
@@ -299,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn a_block_that_is_cut_short_is_no_header() {
+    fn a_truncated_segment_header_is_refused() {
         for len in [0, 1, FIELDS_LEN - 1] {
             let cut = Header::decode(&block(&header())[..len]);
             assert_eq!(cut, Err(HeaderError::Bad("the file is shorter than a segment header")));
@@ -308,7 +308,7 @@ mod tests {
 
     /// One long sync would delay the log's syncs.
     #[test]
-    fn a_large_segment_is_synced_as_it_is_filled() {
+    fn a_large_segment_is_synced_in_steps_while_it_is_zero_filled() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
         let header =
@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn a_later_version_is_named() {
+    fn a_segment_header_of_a_later_format_reports_its_version() {
         let mut bytes = block(&header());
         bytes[8] = 2;
         let crc = crc32fast::hash(&bytes[..60]);
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_strict() {
+    fn only_canonical_segment_file_names_parse() {
         assert_eq!(file_name(SegmentId(0x1f)), "seg-000000000000001f.wal");
         assert_eq!(parse_file_name("seg-000000000000001f.wal"), Some(SegmentId(31)));
         for odd in [

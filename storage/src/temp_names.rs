@@ -71,7 +71,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_name_with_its_checksum_is_ours() {
+    fn only_temporary_names_with_a_valid_checksum_count_as_leftovers() {
         assert_eq!(name(0xAB), "tmp-00000000000000ab-e15d21c1");
         assert!(is_deleted(&name(0xAB), b""));
         for other in ["tmp-", "tmp-report", "tmp-00000000000000ab-00000000", &format!("{}.bak", name(0xAB))] {
@@ -80,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leftover_of_an_earlier_release_is_known_by_its_content() {
+    fn a_temporary_file_of_an_earlier_release_is_recognized_by_its_content() {
         let purged = "tmp-sdcLIOseg-0000000000000006.wal";
         assert!(is_deleted(purged, &segment(DISK, 7)) && is_deleted("tmp-sdcLIO", &segment(DISK, 0)));
         assert!(!is_deleted(purged, &segment(DiskId([2; 16]), 7)) && !is_deleted(purged, b"text"));

@@ -44,7 +44,7 @@ fn victim(dir: &Path) {
 }
 
 #[test]
-fn a_killed_process_loses_nothing_that_it_was_told() {
+fn a_killed_process_loses_no_entry_that_was_reported_durable() {
     if let Some(dir) = std::env::var_os(DIR) {
         return victim(Path::new(&dir));
     }
@@ -52,7 +52,7 @@ fn a_killed_process_loses_nothing_that_it_was_told() {
     let dir = temp.path().join("log");
     for round in 1..=ROUNDS {
         let mut child = Command::new(std::env::current_exe().unwrap())
-            .args(["--exact", "a_killed_process_loses_nothing_that_it_was_told", "--nocapture"])
+            .args(["--exact", "a_killed_process_loses_no_entry_that_was_reported_durable", "--nocapture"])
             .env(DIR, &dir)
             .stdout(Stdio::piped())
             .spawn()

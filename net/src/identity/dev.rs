@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn starts_that_race_agree_on_one_authority() {
+    fn concurrent_starts_create_one_development_ca() {
         for _ in 0..5 {
             let dir = own_dir();
             let identities: Vec<Identity> = thread::scope(|scope| {
@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_keeps_its_key_and_half_made_directories_do_not_matter() {
+    fn a_development_identity_keeps_its_key_despite_a_leftover_staging_directory() {
         let dir = own_dir();
         let first = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
         fs::create_dir(dir.path().join(STAGING)).unwrap();
@@ -226,7 +226,7 @@ mod tests {
 
     /// A home directory may be read-only, for instance in an image.
     #[test]
-    fn an_identity_that_is_there_is_only_read() {
+    fn an_existing_development_identity_is_loaded_without_writing_a_file() {
         let dir = own_dir();
         let made = dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
         fs::remove_file(dir.path().join("lock")).unwrap();
@@ -237,7 +237,7 @@ mod tests {
 
     /// No log depends on the development identity: a log opens under any such identity.
     #[test]
-    fn a_damaged_identity_may_be_removed_and_says_so() {
+    fn the_error_for_a_damaged_development_identity_advises_removing_its_directory() {
         let dir = own_dir();
         dev_identity_in(dir.path(), &Role::Node(1)).unwrap();
         fs::write(dir.path().join("authority/ca.pem"), "").unwrap();
@@ -254,7 +254,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn it_is_never_shown_beyond_this_machine() {
+    async fn the_development_identity_is_refused_for_non_loopback_addresses() {
         let dir = own_dir();
         let far = "192.0.2.1:7001".parse().unwrap();
         for role in [Role::Node(1), Role::Client("c".into())] {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn an_open_or_foreign_directory_is_refused() {
+    fn an_identity_directory_with_open_permissions_or_another_owner_is_refused() {
         let dir = own_dir();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o750)).unwrap();
         let refusal = dev_identity_in(dir.path(), &Role::Node(1)).unwrap_err();
@@ -283,7 +283,7 @@ mod tests {
     }
 
     #[test]
-    fn loopback_is_only_this_machine() {
+    fn only_loopback_addresses_count_as_loopback_also_when_ipv4_mapped() {
         for (addr, expected) in [
             ("127.0.0.1:1", true),
             ("127.8.8.8:1", true),

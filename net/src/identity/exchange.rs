@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn the_cluster_keeps_its_name_through_exchanges() {
+    fn the_cluster_id_survives_ca_rotations() {
         let (dir, cluster) = authority();
         let dir = dir.path();
         for round in 0..3 {
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn steps_in_the_wrong_order_change_nothing() {
+    fn ca_rotation_steps_in_the_wrong_order_are_refused_and_change_no_file() {
         let (dir, _) = authority();
         let dir = dir.path();
         let files = || [CA_FILE, CA_KEY_FILE].map(|file| fs::read(dir.join(file)).unwrap());
@@ -177,7 +177,7 @@ mod tests {
 
     /// As after a kill between the writes of the two files, or a copy of only one.
     #[test]
-    fn an_exchange_that_was_cut_short_begins_again() {
+    fn an_interrupted_ca_rotation_can_be_started_again() {
         let (dir, cluster) = authority();
         let dir = dir.path();
         let key = fs::read(dir.join(CA_KEY_FILE)).unwrap();
@@ -192,7 +192,7 @@ mod tests {
     }
 
     #[test]
-    fn another_authority_beside_it_stays() {
+    fn a_ca_rotation_keeps_unrelated_trusted_cas() {
         let (dir, _) = authority();
         let path = dir.path().join(CA_FILE);
         for others in 1..AUTHORITIES_MAX {
@@ -210,7 +210,7 @@ mod tests {
     }
 
     #[test]
-    fn files_that_are_missing_damaged_or_another_s_are_named() {
+    fn a_ca_rotation_names_a_missing_damaged_or_foreign_file() {
         let (dir, _) = authority();
         let (other, _) = authority();
         let node = tempfile::tempdir().unwrap();

@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_root_may_give_a_key_to_a_group() {
+    fn a_group_readable_key_is_accepted_only_if_root_owns_it() {
         let (app, other) = (1000, 1001);
         for (mode, owner, user, closed) in [
             (0o600, app, app, true),

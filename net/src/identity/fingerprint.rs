@@ -28,7 +28,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_fingerprint_is_read_as_it_is_written() {
+    fn a_fingerprint_round_trips_through_text_and_malformed_text_is_refused() {
         let text = "00112233445566778899aabbccddeeff".repeat(2);
         let fingerprint: Fingerprint = text.parse().unwrap();
         assert_eq!((fingerprint.0[1], fingerprint.to_string()), (0x11, text.clone()));

@@ -220,7 +220,7 @@ mod tests {
     }
 
     #[test]
-    fn a_certificate_has_exactly_one_name() {
+    fn a_certificate_without_exactly_one_raftmap_uri_is_refused() {
         let (one, two) = (format!("raftmap://{CLUSTER}/node/1"), format!("raftmap://{CLUSTER}/client/eve"));
         let (name, fingerprint) = read(&certificate(&[&one])).unwrap();
         assert_eq!(name.to_string(), one);
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_that_cannot_be_read_still_restrict() {
+    fn a_certificate_with_rights_of_an_unknown_version_still_counts_as_restricted() {
         let (plain, later) =
             (format!("raftmap://{CLUSTER}/client/a"), format!("raftmap://{CLUSTER}/client/a?v=2"));
         assert!(is_restricted(&certificate(&[&plain, &later])));
@@ -258,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn names_are_read_as_they_are_written() {
+    fn certificate_names_round_trip_through_text() {
         for role in
             ["node/1", "node/18446744073709551615", "client/alice", "client/a.b_c-9", "client/a?v=1&read=b/c"]
         {
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_resembles_a_name_is_none() {
+    fn malformed_certificate_names_are_refused() {
         for role in [
             "node/0",
             "node/007",

@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rights_have_their_golden_text_and_no_other() {
+    fn rights_match_their_golden_text_and_other_spellings_are_refused() {
         let rights = Rights::new(vec![b"users/".into(), b"".into()], vec![b"a&write= \xff%".into()]).unwrap();
         let text = "v=1&read=users/&read=&write=a%26write%3D%20%FF%25";
         assert_eq!((rights.to_string(), text.parse()), (text.into(), Ok(rights)));

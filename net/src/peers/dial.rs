@@ -312,7 +312,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waits_double_within_their_bounds_and_start_again() {
+    fn the_dial_backoff_doubles_up_to_its_cap_and_can_be_reset() {
         let ms = Duration::from_millis;
         let mut backoff = Backoff::new(ms(50)..=ms(500));
         for full in [50, 100, 200, 400, 500, 500] {

@@ -429,7 +429,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_member_that_has_moved_is_told_of_once() {
+    fn a_peer_on_an_unlisted_address_is_logged_once_per_ip() {
         let listed = ["10.0.0.1:7001".parse().unwrap(), "10.0.0.2:7001".parse().unwrap()];
         let mut elsewhere = None;
         for (from, news) in [

@@ -44,7 +44,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_comes_back_after_having_been_replaced_is_a_second_one() {
+    fn two_processes_that_displace_each_other_under_one_node_id_are_reported() {
         let (mut rivals, began) = (Rivals::default(), Instant::now());
         let (one, other) = (life(1, "boot 3"), life(2, "boot 3"));
         assert_eq!(rivals.replace(one.clone(), &other, began), None, "a node may move");
@@ -58,7 +58,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_restarts_again_and_again_is_one_node() {
+    fn a_restarting_node_is_not_reported_as_a_duplicate_process() {
         let (mut rivals, now) = (Rivals::default(), Instant::now());
         let lives = ["boot 1", "boot 2", "boot 3", "boot 4"].map(|hello| life(1, hello));
         for pair in lives.windows(2) {

@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_is_mostly_used_and_seldom_has_a_queue() {
+    fn a_throttled_snapshot_uses_most_of_the_link_and_rarely_queues() {
         for rate in [30e6, 120e6, 1_200e6] {
             let (busy, queued) = minute(|_| rate);
             assert!(busy > 0.74 && queued < 0.1, "{rate}: {busy}, {queued}");
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn the_pace_follows_the_link() {
+    fn the_snapshot_rate_limit_adapts_to_changes_in_bandwidth() {
         assert!(minute(|at| if at < 5.0 { 1e6 } else { 120e6 }).0 > 0.7);
         assert!(minute(|at| if at < 5.0 { 120e6 } else { 30e6 }).1 < 0.2);
         assert!(minute(|_| 1e5).0 > 0.74);
@@ -153,7 +153,7 @@ mod tests {
 
     /// After each of its syncs the receiver reads a whole window at once.
     #[test]
-    fn a_receiver_that_stalls_makes_the_link_look_no_faster() {
+    fn a_stalling_receiver_does_not_inflate_the_bandwidth_estimate() {
         for every in [0.11, 0.13, 0.17, 0.19, 0.23, 0.29] {
             let read = |arrived: f64| arrived + (0.03 - arrived % every).max(0.0);
             let (busy, queued) = minute_with(|_| 36e6, read);
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn the_log_keeps_the_pace_of_a_long_snapshot_for_a_while() {
+    fn log_traffic_keeps_the_rate_limit_of_a_long_snapshot_for_a_limited_time() {
         let (mut now, mut share) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
         while share.for_log(now).is_none() {

@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn good_weather_passes_everything_on_at_once() {
+    fn a_relay_without_faults_forwards_every_datagram_at_once() {
         let (fates, counts) = fates(Weather::default(), 1);
         assert!(
             fates.iter().all(|delivery| *delivery == Delivery { first: Some(Duration::ZERO), copy: None })
@@ -231,14 +231,14 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_passes_nothing() {
+    fn a_partitioned_relay_drops_every_datagram() {
         let (fates, counts) = fates(Weather::CUT, 1);
         assert!(fates.iter().all(|delivery| *delivery == Delivery::default()));
         assert_eq!(counts.cut, 10_000);
     }
 
     #[test]
-    fn rates_are_kept() {
+    fn a_relay_loses_duplicates_and_reorders_at_the_configured_rates() {
         let weather =
             Weather { lost_per_mille: 100, doubled_per_mille: 50, held_per_mille: 200, ..Weather::default() };
         let (fates, counts) = fates(weather, 2);
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn delays_stay_in_their_range_and_differ() {
+    fn relay_delays_vary_within_the_configured_jitter() {
         let (delay, jitter) = (Duration::from_millis(30), Duration::from_millis(10));
         let (fates, counts) = fates(Weather { delay, jitter, ..Weather::default() }, 3);
         let times: std::collections::BTreeSet<_> =
@@ -261,7 +261,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_says_it_all() {
+    fn the_same_seed_gives_the_same_relay_faults() {
         let weather = Weather { lost_per_mille: 500, jitter: HELD_MAX, ..Weather::default() };
         assert_eq!(fates(weather, 4), fates(weather, 4));
         assert_ne!(fates(weather, 4), fates(weather, 5));

@@ -125,7 +125,7 @@ fn tamper(deeds: &mut [Deed], dice: &mut Dice) {
 }
 
 #[test]
-fn the_search_says_what_all_orders_say() {
+fn the_search_checker_agrees_with_brute_force() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES {
         let mut dice = Dice::new(seed, 2);
@@ -156,7 +156,7 @@ fn the_search_says_what_all_orders_say() {
 
 /// If real time allows only one order, the witness checker decides the same question.
 #[test]
-fn the_witness_says_what_all_orders_say_where_there_is_but_one() {
+fn the_witness_checker_agrees_with_brute_force_on_sequential_histories() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES / 2 {
         let mut dice = Dice::new(seed, 3);

@@ -113,13 +113,13 @@ fn found(deeds: &[Deed], order: &[(Kind, u64)], witness: bool, search: bool) {
 }
 
 #[test]
-fn what_is_right_is_not_flagged() {
+fn linearizable_histories_are_not_flagged() {
     found(&log(), &[], false, false);
     found(&register(), &[], false, false);
 }
 
 #[test]
-fn an_unknown_write_may_be_there_once() {
+fn a_write_without_a_response_may_take_effect_once() {
     let mut deeds = log();
     deeds.pop();
     found(&with(deeds, last(LOG, (12, &[1, 2, 3, 4]))), &[], false, false);
@@ -129,7 +129,7 @@ fn an_unknown_write_may_be_there_once() {
 }
 
 #[test]
-fn a_dropped_token_is_lost() {
+fn a_missing_acknowledged_append_is_flagged_as_lost() {
     found(&log_that_ends_as(&[1, 3]), &[(Lost, 1)], true, true);
     found(&log_that_ends_as(&[]), &[(Lost, 3)], true, true);
     let mut deeds = log();
@@ -139,14 +139,14 @@ fn a_dropped_token_is_lost() {
 }
 
 #[test]
-fn a_doubled_token_is_flagged() {
+fn an_append_that_appears_twice_is_flagged_as_doubled() {
     for numbers in [&[1, 2, 2, 3][..], &[1, 2, 3, 1], &[1, 2, 3, 4, 4]] {
         found(&log_that_ends_as(numbers), &[(Doubled, 1)], true, true);
     }
 }
 
 #[test]
-fn swapped_tokens_are_flagged_unless_they_were_concurrent() {
+fn swapped_appends_are_flagged_unless_they_were_concurrent() {
     found(&log_that_ends_as(&[1, 3, 2]), &[(Reordered, 1)], true, true);
     // The fourth was sent after two others had been acknowledged, and concurrently with the third.
     found(&log_that_ends_as(&[4, 1, 2, 3]), &[(Reordered, 2)], true, true);
@@ -154,14 +154,14 @@ fn swapped_tokens_are_flagged_unless_they_were_concurrent() {
 }
 
 #[test]
-fn versions_against_the_order_are_flagged() {
+fn versions_that_contradict_the_append_order_are_flagged() {
     let mut deeds = log_that_ends_as(&[1, 2, 3]);
     deeds[1].told = Told::Stored(10);
     found(&deeds, &[(Reordered, 1)], true, true);
 }
 
 #[test]
-fn what_nobody_sent_or_what_was_refused_is_flagged() {
+fn a_value_that_was_never_sent_or_was_refused_is_flagged() {
     found(&log_that_ends_as(&[1, 2, 3, 77]), &[(NeverSent, 1)], true, true);
     found(&log_that_ends_as(&[1, 2, 3, 5]), &[(NeverSent, 1)], true, true);
     let mut deeds = log_that_ends_as(&[]);
@@ -171,21 +171,21 @@ fn what_nobody_sent_or_what_was_refused_is_flagged() {
 }
 
 #[test]
-fn a_read_that_misses_what_was_acknowledged_is_stale() {
+fn a_read_that_misses_an_acknowledged_write_is_flagged_as_stale() {
     found(&with(log(), get(LOG, (31, 32), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
     found(&with(log(), get(LOG, (31, 32), 6, (0, &[]))), &[(StaleRead, 1)], true, true);
     found(&with(log(), get(LOG, (29, 32), 5, (5, &[1]))), &[], false, false);
 }
 
 #[test]
-fn a_log_that_shrinks_from_one_read_to_the_next_is_stale() {
+fn a_read_that_sees_less_than_an_earlier_read_is_flagged_as_stale() {
     // While the second append was in flight one read saw it, and a later one did not.
     let deeds = with(log(), get(LOG, (21, 22), 6, (6, &[1, 2])));
     found(&with(deeds, get(LOG, (23, 24), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
 }
 
 #[test]
-fn a_read_of_what_never_was_is_torn() {
+fn a_read_of_a_value_that_the_key_never_had_is_flagged_as_torn() {
     for numbers in [&[1, 3][..], &[3, 2, 1]] {
         found(&with(log(), get(LOG, (61, 62), 9, (9, numbers))), &[(TornRead, 1)], true, true);
     }
@@ -201,7 +201,7 @@ fn a_read_before_the_write_was_sent_is_flagged() {
 }
 
 #[test]
-fn a_register_that_lost_its_last_put_is_flagged() {
+fn a_final_read_that_misses_the_last_put_is_flagged_as_lost() {
     for end in [(3, &[1][..]), (0, &[])] {
         let mut deeds = register();
         deeds.pop();
@@ -210,7 +210,7 @@ fn a_register_that_lost_its_last_put_is_flagged() {
 }
 
 #[test]
-fn a_put_that_counts_twice_has_two_versions() {
+fn a_put_seen_with_two_versions_is_flagged_as_doubled() {
     let mut deeds = register();
     deeds.pop();
     found(&with(deeds, last(REGISTER, (6, &[1]))), &[(Doubled, 1)], true, true);
@@ -232,13 +232,13 @@ fn stale_and_foreign_values_of_a_register_are_flagged() {
 }
 
 #[test]
-fn puts_against_real_time_are_flagged() {
+fn put_versions_that_contradict_real_time_are_flagged() {
     let deeds = vec![put(1, (0, 10), 3), put(2, (20, 30), 2), last(REGISTER, (3, &[1]))];
     found(&deeds, &[(Reordered, 1)], true, true);
 }
 
 #[test]
-fn without_a_last_get_a_log_shows_no_order_and_its_reads_are_judged_all_the_same() {
+fn without_a_final_read_stale_reads_are_still_found_by_witness_and_search() {
     let mut deeds = log();
     deeds.pop();
     let verdict = check(&history(&deeds));
@@ -249,7 +249,7 @@ fn without_a_last_get_a_log_shows_no_order_and_its_reads_are_judged_all_the_same
 }
 
 #[test]
-fn comparisons_and_removals_that_cannot_be_are_flagged() {
+fn impossible_compare_and_delete_results_are_flagged() {
     let swap = |version, number, times, index, told| {
         deed(REGISTER, number, Ask::Compare(version, token(number)), times, index, told)
     };
@@ -272,7 +272,7 @@ fn comparisons_and_removals_that_cannot_be_are_flagged() {
 }
 
 #[test]
-fn a_log_that_got_a_token_twice_is_left_to_the_others() {
+fn a_key_with_two_equal_appends_skips_the_order_checker_but_not_the_others() {
     let deeds = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1, 1]))];
     let verdict = check(&history(&deeds));
     assert!(
@@ -286,7 +286,7 @@ fn a_log_that_got_a_token_twice_is_left_to_the_others() {
 
 /// Forty appends without a response, and a value that none of them wrote: there are too many orders to try.
 #[test]
-fn what_cannot_be_tried_is_unknown_and_one_in_a_thousand_is_too_much() {
+fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
     let mut deeds: Vec<Deed> =
         (1..=40).map(|number| Deed { told: Told::Unknown, ..append(number, (0, 1), 0) }).collect();
     let strange = deed(LOG, 99, Ask::Get, (10, 11), 0, Told::Found(0, "z".repeat(4_000)));
@@ -302,7 +302,7 @@ fn what_cannot_be_tried_is_unknown_and_one_in_a_thousand_is_too_much() {
 /// Between two responses lie more indeterminate appends than the witness checker tracks. No later response of that key is
 /// checked, and each counts as unknown.
 #[test]
-fn every_answer_that_is_not_judged_counts() {
+fn each_response_that_the_witness_cannot_check_counts_as_unknown() {
     let mut deeds = vec![append(1, (0, 10), 5)];
     deeds.extend((1..=64).map(|number| Deed { told: Told::Unknown, ..append(100 + number, (20, 21), 0) }));
     deeds.extend((2..=4).map(|number| {
@@ -313,7 +313,7 @@ fn every_answer_that_is_not_judged_counts() {
 }
 
 #[test]
-fn many_checks_of_one_kind_do_not_hide_what_another_does_not_know() {
+fn many_passed_checks_of_one_checker_do_not_hide_unknown_results_of_another() {
     let budget = |checks, unknown| Budget { checks, unknown };
     for (answers, windows, too_many) in [
         (budget(1_000, 1), budget(1_000, 1), false),

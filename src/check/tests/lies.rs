@@ -13,7 +13,7 @@ const NOT_ORDER: [bool; 3] = [false, true, true];
 const WITNESS: [bool; 3] = [false, true, false];
 
 #[test]
-fn true_histories_are_never_flagged() {
+fn generated_linearizable_histories_are_never_flagged() {
     let shapes = [
         SHAPE,
         Shape { unknown: 0, ..SHAPE },
@@ -101,7 +101,7 @@ fn before(deeds: &[Deed], place: usize) -> Option<Told> {
 }
 
 #[test]
-fn a_stale_read() {
+fn an_injected_stale_read_is_found_by_all_checkers() {
     for kind in [is_log as fn(&Deed) -> bool, is_register] {
         told(SHAPE, ALL, |deeds, dice| {
             let write = |deed: &Deed| kind(deed) && deed.stored().is_some();
@@ -114,7 +114,7 @@ fn a_stale_read() {
 }
 
 #[test]
-fn a_dropped_append() {
+fn an_injected_lost_append_is_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let Some(append) = dice.pick(&places(deeds, |deed| is_append_only(deed) && deed.is_acked_write()))
         else {
@@ -127,7 +127,7 @@ fn a_dropped_append() {
 }
 
 #[test]
-fn a_lost_put() {
+fn an_injected_lost_put_is_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let is_put = |deed: &Deed| is_register(deed) && deed.stored().is_some();
         let pairs = pairs(deeds, is_put, |_, deed| deed.is_last);
@@ -138,7 +138,7 @@ fn a_lost_put() {
 }
 
 #[test]
-fn swapped_appends() {
+fn injected_swapped_appends_are_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let acked = |deed: &Deed| is_append_only(deed) && deed.is_acked_write();
         let Some((one, other)) = dice.pick(&pairs(deeds, acked, |_, deed| acked(deed))) else { return false };
@@ -150,7 +150,7 @@ fn swapped_appends() {
 }
 
 #[test]
-fn a_doubled_append_known_or_unknown() {
+fn an_injected_duplicate_append_is_found_whether_or_not_it_was_acknowledged() {
     for unknown in [false, true] {
         told(SHAPE, ALL, |deeds, dice| {
             let Some(last) = dice.pick(&places(deeds, |deed| deed.is_last && is_append_only(deed))) else {
@@ -172,7 +172,7 @@ fn a_doubled_append_known_or_unknown() {
 }
 
 #[test]
-fn an_unknown_put_that_shows_up_twice() {
+fn an_unacknowledged_put_that_takes_effect_twice_is_found_by_all_checkers() {
     let shape = Shape { clients: 3, keys: &["reg-0"], ..SHAPE };
     told(shape, ALL, |deeds, dice| {
         let unknown = places(deeds, |deed| deed.told == Told::Unknown && deed.token().is_some());
@@ -191,7 +191,7 @@ fn an_unknown_put_that_shows_up_twice() {
 }
 
 #[test]
-fn a_value_from_nowhere() {
+fn an_injected_value_that_no_client_wrote_is_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let found = |deed: &Deed| {
             deed.found().is_some() && !deed.key.starts_with("mix") && (deed.is_last || is_register(deed))
@@ -205,7 +205,7 @@ fn a_value_from_nowhere() {
 }
 
 #[test]
-fn a_refused_write_that_is_there() {
+fn a_refused_write_that_is_visible_is_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let Some(write) = dice.pick(&visible(deeds)) else { return false };
         deeds[write].told = Told::Refused;
@@ -214,7 +214,7 @@ fn a_refused_write_that_is_there() {
 }
 
 #[test]
-fn a_write_that_nobody_sent() {
+fn a_visible_write_missing_from_the_history_is_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let Some(write) = dice.pick(&visible(deeds)) else { return false };
         deeds.remove(write);
@@ -223,7 +223,7 @@ fn a_write_that_nobody_sent() {
 }
 
 #[test]
-fn a_write_that_was_seen_before_it_was_sent() {
+fn a_write_that_was_read_before_it_was_sent_is_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let Some(write) = dice.pick(&visible(deeds)) else { return false };
         let token = deeds[write].token().expect("a write");
@@ -252,7 +252,7 @@ fn visible(deeds: &[Deed]) -> Vec<usize> {
 const KNOWN: Shape = Shape { unknown: 0, ..SHAPE };
 
 #[test]
-fn a_comparison_with_another_version() {
+fn a_compare_that_succeeds_against_a_wrong_version_is_found() {
     told(SHAPE, NOT_ORDER, |deeds, dice| {
         let swapped = |deed: &Deed| matches!(deed.ask, Ask::Compare(..)) && deed.stored().is_some();
         let Some(at) = dice.pick(&places(deeds, swapped)) else { return false };
@@ -264,7 +264,7 @@ fn a_comparison_with_another_version() {
 }
 
 #[test]
-fn a_comparison_that_should_not_have_matched() {
+fn a_compare_falsely_reported_as_matched_is_found() {
     told(KNOWN, NOT_ORDER, |deeds, dice| {
         let Some(at) = dice.pick(&places(deeds, |deed| matches!(deed.told, Told::Mismatch(_)))) else {
             return false;
@@ -275,7 +275,7 @@ fn a_comparison_that_should_not_have_matched() {
 }
 
 #[test]
-fn a_comparison_that_should_have_matched() {
+fn a_compare_falsely_reported_as_mismatched_is_found() {
     told(KNOWN, NOT_ORDER, |deeds, dice| {
         let swapped = |deed: &Deed| matches!(deed.ask, Ask::Compare(..)) && deed.stored().is_some();
         let Some(at) = dice.pick(&places(deeds, swapped)) else { return false };
@@ -286,7 +286,7 @@ fn a_comparison_that_should_have_matched() {
 }
 
 #[test]
-fn a_removal_of_nothing_or_not() {
+fn a_delete_with_a_wrong_existed_flag_is_found() {
     let lie = |deeds: &mut Vec<Deed>, dice: &mut Dice| {
         let removals = places(deeds, |deed| matches!(deed.told, Told::Deleted(_)));
         let Some(at) = dice.pick(&removals) else { return false };
@@ -307,7 +307,7 @@ fn a_removal_of_nothing_or_not() {
 }
 
 #[test]
-fn writes_whose_versions_contradict_real_time() {
+fn write_versions_that_contradict_real_time_are_found_by_all_checkers() {
     told(SHAPE, ALL, |deeds, dice| {
         let stored = |deed: &Deed| (is_append_only(deed) || is_register(deed)) && deed.stored().is_some();
         let Some((one, other)) = dice.pick(&pairs(deeds, stored, |_, deed| stored(deed))) else {
@@ -321,7 +321,7 @@ fn writes_whose_versions_contradict_real_time() {
 }
 
 #[test]
-fn places_that_contradict_real_time() {
+fn log_indexes_that_contradict_real_time_are_found_by_the_witness_checker() {
     told(SHAPE, WITNESS, |deeds, dice| {
         let acked = Deed::is_acked_write;
         let Some((one, other)) = dice.pick(&pairs(deeds, acked, |_, deed| deed.is_acked_write())) else {
@@ -346,7 +346,7 @@ fn told_place(deed: &Deed) -> bool {
 }
 
 #[test]
-fn two_writes_at_one_place() {
+fn two_writes_with_one_log_index_are_found_by_the_witness_checker() {
     told(SHAPE, WITNESS, |deeds, dice| {
         let acked = places(deeds, Deed::is_acked_write);
         let (Some(one), Some(other)) = (dice.pick(&acked), dice.pick(&acked)) else { return false };

@@ -168,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_are_listed_in_words() {
+    fn node_ids_are_formatted_as_a_list_for_messages() {
         let check = |ids: &[u64], expected| {
             assert_eq!(describe_nodes(&ids.iter().copied().map(NodeId).collect::<Vec<_>>()), expected)
         };

@@ -205,7 +205,7 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_that_outruns_its_call_does_not_speak_for_a_copy() {
+    fn a_response_that_arrives_before_its_call_is_not_credited_to_a_cloned_directory() {
         let incarnation = Incarnation { id: NodeId(2), disk: DiskId([2; 16]) };
         let (original, copy) = (Start { count: 1, mark: 7 }, Start { count: 2, mark: 8 });
         let mut others = PeerMemories::default();
@@ -219,7 +219,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_is_what_it_was_can_show_all_that_is_known_of_it() {
+    fn an_intact_data_directory_shows_no_loss() {
         check(Known::default(), DirectoryState { term: Term(0), vote: None, last: Position::ZERO }, None);
         check(KNOWN, SHOWN, None);
         // The node has since moved to a later term, and voted for another candidate.
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn whatever_it_lacks_is_named() {
+    fn lost_entries_terms_and_votes_are_each_reported() {
         check(Known { followed: true, ..KNOWN }, SHOWN, Some(Loss::Followed));
         let last = Position::new(89, 4);
         check(
@@ -246,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_heard_belongs_to_the_disk_that_said_it() {
+    fn remembered_peer_state_is_tied_to_the_disk_id() {
         let (mut others, first) = (PeerMemories::default(), start(7, 0));
         others.on_response(THIRD, Term(5), Index(9));
         assert_eq!(others.of(THIRD, first), None, "the peer sent no call");
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_processes_on_one_disk_the_earlier_one_gives_way() {
+    fn of_two_processes_with_one_disk_id_the_earlier_must_stop() {
         let (first, later, copy) = (start(7, 1), start(8, 2), start(7, 3));
         follow(&[(first, true), (later, true)], &[first], &[later]);
         follow(&[(first, true), (copy, true)], &[first], &[copy]);
@@ -291,7 +291,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_left_makes_way() {
+    fn a_full_table_of_peers_evicts_non_members() {
         let (mut others, first) = (PeerMemories::default(), start(1, 0));
         for id in 1..=MEMBERS_MAX as u64 + 1 {
             others.on_call(Incarnation { id: NodeId(id), ..THIRD }, first, |id| id > NodeId(2));

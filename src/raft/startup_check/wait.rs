@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn every_voter_is_waited_for_that_can_greet() {
+    fn the_startup_check_waits_for_every_voter_that_supports_greetings() {
         let mut call = StartupCheck::new(9);
         let waits = |call: &StartupCheck| {
             call.has_outstanding_greeting(incarnation(1, 1), &first(3), |id| id != NodeId(3))
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_is_a_disk_and_newer_voters_count_too() {
+    fn the_startup_check_matches_disk_ids_and_waits_for_voters_learned_from_peers() {
         let mut call = StartupCheck::new(9);
         let mut configuration = first(2);
         configuration.members.get_mut(&NodeId(2)).unwrap().disk = incarnation(2, 2).disk;
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn the_highest_term_and_the_longest_log_count() {
+    fn the_startup_check_records_the_highest_term_and_the_most_up_to_date_log() {
         let mut call = StartupCheck::new(9);
         call.on_greeting(incarnation(2, 2), Term(7), Position::new(5, 4), &[]);
         call.on_greeting(incarnation(3, 3), Term(6), Position::new(9, 3), &[]);

@@ -21,7 +21,7 @@ fn assert_refused(response: Result<(), AdminError>, reason: &str) {
 }
 
 #[test]
-fn a_quota_raises_the_cluster_version_first() {
+fn setting_a_quota_raises_the_cluster_version_first() {
     let (mut cluster, quota) = (static_cluster(3, Version::V2), AdminRequest::Quota(Some(4096)));
     assert!(matches!(node(&mut cluster, 1).check_version_raised(), Err(AdminError::UnderWay { .. })));
     assert_eq!(request(&mut cluster, &quota), under_way("a quorum to commit entry 3"));
@@ -33,7 +33,7 @@ fn a_quota_raises_the_cluster_version_first() {
 }
 
 #[test]
-fn a_member_of_protocol_1_blocks_a_quota() {
+fn setting_a_quota_is_refused_while_a_member_supports_only_protocol_1() {
     let mut cluster = static_cluster(3, Version::V1);
     let older = Err(AdminError::Older { ids: vec![LEADER] });
     assert_eq!(request(&mut cluster, &AdminRequest::Quota(Some(4096))), older);
@@ -42,7 +42,7 @@ fn a_member_of_protocol_1_blocks_a_quota() {
 }
 
 #[test]
-fn a_leader_in_a_transfer_does_not_promise_to_stay() {
+fn a_request_to_keep_the_leader_is_not_granted_during_a_leadership_transfer() {
     let (mut cluster, stay) = (dynamic_cluster(3), AdminRequest::Lead(Some(LEADER)));
     let leader = node(&mut cluster, 1);
     assert_eq!(leader.admin_request(&stay), Ok(()));
@@ -57,7 +57,7 @@ fn a_leader_in_a_transfer_does_not_promise_to_stay() {
 }
 
 #[test]
-fn a_transfer_to_a_silent_voter_does_not_start() {
+fn a_leadership_transfer_to_an_unresponsive_voter_does_not_start() {
     let mut cluster = dynamic_cluster(3);
     cluster.crash(NodeId(3), 0);
     pass(&mut cluster, UNHEARD);
@@ -66,7 +66,7 @@ fn a_transfer_to_a_silent_voter_does_not_start() {
 }
 
 #[test]
-fn a_sole_member_refuses_a_transfer() {
+fn a_sole_member_refuses_a_leadership_transfer() {
     let mut cluster = dynamic_cluster(1);
     assert_refused(request(&mut cluster, &AdminRequest::Lead(None)), "no other node");
     assert!(!node(&mut cluster, 1).is_transferring_leadership());
@@ -103,7 +103,7 @@ fn the_limit_on_removed_nodes_refuses_only_new_removals() {
 }
 
 #[test]
-fn a_second_change_waits_until_joint_consensus_ends() {
+fn a_second_membership_change_waits_until_joint_consensus_ends() {
     let mut cluster = dynamic_cluster(3);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
@@ -132,7 +132,7 @@ fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
 }
 
 #[test]
-fn a_voter_that_keeps_no_leadership_is_the_last_choice_of_a_transfer() {
+fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
     for (no_lead, crashed, successor) in [(2, None, 3), (3, None, 2), (2, Some(3), 2)] {
         let mut cluster = dynamic_cluster(3);
         node(&mut cluster, 1).met(incarnation(no_lead), Version::V2, ([127, 0, 0, 1], 7000).into());
@@ -150,7 +150,7 @@ fn a_voter_that_keeps_no_leadership_is_the_last_choice_of_a_transfer() {
 
 /// Proposals would be refused for an election timeout.
 #[test]
-fn no_transfer_begins_if_the_only_other_member_is_a_learner() {
+fn no_leadership_transfer_begins_if_the_only_other_member_is_a_learner() {
     let mut cluster = dynamic_cluster(1);
     let leader = node(&mut cluster, 1);
     let _under_way = leader.admin_request(&AdminRequest::Join(Joiner {

@@ -22,7 +22,7 @@ fn called(raft: &mut Raft) -> Vec<u64> {
 }
 
 #[test]
-fn a_hello_from_another_disk_displaces_an_incarnation() {
+fn a_hello_with_a_new_disk_id_marks_the_old_incarnation_as_displaced() {
     let mut raft = follower_of_two(&[1], 1000);
     assert!(!raft.is_displaced(incarnation(2)));
     hello(&mut raft, on_second_disk(2));

@@ -43,7 +43,7 @@ fn a_joiner_with_a_log_must_be_an_initial_member_at_cluster_version_1() {
 }
 
 #[test]
-fn the_origin_tells_a_foreign_log_from_that_of_a_replaced_member() {
+fn a_joiner_with_a_log_is_refused_as_foreign_or_retired_by_its_origin() {
     let mut cluster = dynamic_cluster(3);
     let before = configuration(&mut cluster);
     assert_eq!(request_twice(&mut cluster, &with_log(4, [9; 32])), Err(AdminError::Foreign));
@@ -76,7 +76,7 @@ fn an_empty_initial_member_counts_as_lost_once_it_has_timed_out() {
 }
 
 #[test]
-fn a_joiner_replaces_only_another_member() {
+fn a_joiner_cannot_name_itself_or_a_non_member_to_replace() {
     let mut cluster = dynamic_cluster(3);
     for (id, other, expected) in [(4, 4, None), (5, 9, None), (6, 3, Some(NodeId(3)))] {
         assert_eq!(request_twice(&mut cluster, &replacing(id, other)), Ok(()));
@@ -85,7 +85,7 @@ fn a_joiner_replaces_only_another_member() {
 }
 
 #[test]
-fn a_repeated_request_cannot_name_a_live_member_to_replace() {
+fn a_repeated_join_request_cannot_name_a_live_member_to_replace() {
     let mut cluster = dynamic_cluster(3);
     admit(&mut cluster, 4);
     for other in [1, 2] {

@@ -17,7 +17,7 @@ use crate::raft::{
 
 /// No term follows the maximum, so no election can start in it.
 #[test]
-fn nobody_campaigns_beyond_the_last_term() {
+fn a_node_in_the_maximum_term_does_not_campaign() {
     let at = |term| {
         let mut raft = Raft::new(config(NodeId(1)), restored(&[1], term)).unwrap();
         (0..1_000).for_each(|_| raft.tick());
@@ -30,7 +30,7 @@ fn nobody_campaigns_beyond_the_last_term() {
 
 /// The candidate cannot start another term.
 #[test]
-fn a_candidate_of_the_last_term_gives_up() {
+fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
     let mut raft = Raft::new(config(NodeId(1)), restored(&[1], TERM_MAX.0 - 1)).unwrap();
     while raft.soft_state().role != RoleKind::PreCandidate {
         raft.tick();
@@ -81,7 +81,7 @@ fn leads_without_reading(syncs: bool) -> (Raft, u32) {
 
 /// The leader cannot apply entries, so every client read would wait.
 #[test]
-fn a_leader_that_hangs_while_reading_makes_way_until_it_has_read() {
+fn a_leader_whose_log_read_hangs_steps_down_and_campaigns_only_after_the_read() {
     let (mut raft, ticks) = leads_without_reading(true);
     assert_eq!(ticks, 81, "eight of the shortest election timeouts");
     (0..1_000).for_each(|_| raft.tick());
@@ -93,14 +93,14 @@ fn a_leader_that_hangs_while_reading_makes_way_until_it_has_read() {
 
 /// With a read-only load, no write would reveal the hung disk.
 #[test]
-fn a_leader_that_waits_for_its_disk_asks_whether_it_answers() {
+fn a_leader_waiting_for_a_log_read_probes_its_disk_and_steps_down_sooner() {
     assert_eq!(leads_without_reading(false).1, 21);
 }
 
 /// The follower skips the entries and reports that it is full, but accepts a new leader's no-op. It reports once when there is
 /// space again.
 #[test]
-fn without_space_a_follower_takes_no_commands() {
+fn a_follower_with_a_full_disk_accepts_a_no_op_but_no_commands() {
     let mut raft = follower_of_two(&[1], 1000);
     let bodies = |raft: &mut Raft| said(raft).into_iter().map(|sent| sent.message.body).collect::<Vec<_>>();
     let append = |raft: &mut Raft, index, payload| {
@@ -127,7 +127,7 @@ fn without_space_a_follower_takes_no_commands() {
 
 /// The file that is being created may find no space, and an entry that waited for it would block every later vote.
 #[test]
-fn an_entry_that_needs_the_next_file_is_taken_only_if_that_file_is_expected() {
+fn an_entry_beyond_the_preallocated_space_is_accepted_only_if_a_spare_segment_is_expected() {
     let mut raft = follower_of_two(&[1], 1000);
     let append = |raft: &mut Raft| {
         let entries = vec![Entry::new(Position::new(2, 2), entry::command(&[0; 200]))];
@@ -144,7 +144,7 @@ fn an_entry_that_needs_the_next_file_is_taken_only_if_that_file_is_expected() {
 }
 
 #[test]
-fn a_truncated_entry_that_is_on_its_way_to_the_disk_still_takes_its_place() {
+fn a_truncated_entry_in_an_unsynced_batch_still_counts_as_used_disk_space() {
     let mut raft = follower_of_two(&[1], 1000);
     let append = |raft: &mut Raft, prev: Position, term, payload| {
         let entries = vec![Entry::new(Position::new(prev.index.0 + 1, term), payload)];
@@ -161,7 +161,7 @@ fn a_truncated_entry_that_is_on_its_way_to_the_disk_still_takes_its_place() {
 
 /// The limit is that of a bootstrap entry.
 #[test]
-fn a_snapshot_with_too_many_members_is_not_taken() {
+fn a_snapshot_with_too_many_voters_is_dropped() {
     for (voters, taken) in [(VOTERS_MAX, true), (VOTERS_MAX + 1, false)] {
         let mut raft = follower_of_two(&[1], 1000);
         let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
@@ -174,7 +174,7 @@ fn a_snapshot_with_too_many_members_is_not_taken() {
 
 /// The host may still be sending a file to a node that was removed.
 #[test]
-fn news_of_a_snapshot_for_a_stranger_change_nothing() {
+fn a_snapshot_transfer_result_for_a_non_member_is_ignored() {
     let mut raft = leader_of_two();
     let _ = raft.ready(&mut NoStore).unwrap();
     let before = raft.status();
@@ -184,7 +184,7 @@ fn news_of_a_snapshot_for_a_stranger_change_nothing() {
 }
 
 #[test]
-fn reads_that_wait_have_a_bound() {
+fn reads_beyond_the_pending_limit_are_refused_as_busy() {
     let (mut raft, mut taken) = (leader_of_two(), 1);
     let refusal = loop {
         match raft.read_index() {
@@ -198,7 +198,7 @@ fn reads_that_wait_have_a_bound() {
 
 /// Nothing is written to a full disk, so only a probe can reveal that it hangs.
 #[test]
-fn a_leader_without_space_asks_its_disk_and_makes_way_when_that_hangs() {
+fn a_leader_with_a_full_disk_probes_it_and_steps_down_if_the_probe_hangs() {
     let mut raft = leader_of_two();
     let mut asked = Vec::new();
     for (no_space, ends) in [(false, 0), (true, 1)] {
@@ -227,7 +227,7 @@ fn a_leader_without_space_asks_its_disk_and_makes_way_when_that_hangs() {
 
 /// A leader also probes its disk when it cannot commit: proposals then wait for the followers, so no write tests the disk.
 #[test]
-fn a_leader_that_cannot_commit_asks_its_disk_and_makes_way_when_that_hangs() {
+fn a_leader_that_cannot_commit_probes_its_disk_and_steps_down_if_the_probe_hangs() {
     let mut raft = leader_of_two();
     raft.propose(entry::command(b"x")).unwrap();
     let (number, _) = raft.ready(&mut NoStore).unwrap().batch.expect("the entry");

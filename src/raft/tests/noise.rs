@@ -122,7 +122,7 @@ fn one_step(raft: &mut Raft, dice: &mut Dice, term: u64) {
 }
 
 #[test]
-fn noise_never_breaks_a_core() {
+fn random_messages_cause_no_panic_and_break_no_invariant() {
     let mut dice = Dice(1);
     let mut raft = core();
     let mut roles = std::collections::BTreeSet::new();

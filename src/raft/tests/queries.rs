@@ -19,7 +19,7 @@ fn two_voters() -> Arc<Configuration> {
 }
 
 #[test]
-fn a_lookup_tells_compacted_entries_from_absent_ones() {
+fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
     let mut raft = follower_of_two(&[1], 1000);
     from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot: snapshot(), configuration: two_voters() });
     said(&mut raft);
@@ -51,7 +51,7 @@ fn a_wait_for_commits_is_futile_only_without_a_leader() {
 }
 
 #[test]
-fn the_quorum_spares_the_followers_with_the_lowest_ids() {
+fn the_followers_with_the_lowest_ids_count_as_spare_to_the_quorum() {
     let spared = |cluster: &mut Cluster| -> Vec<u64> {
         (1..=5).filter(|id| node(cluster, *id).is_spare_follower()).collect()
     };
@@ -67,7 +67,7 @@ fn the_quorum_spares_the_followers_with_the_lowest_ids() {
 }
 
 #[test]
-fn an_idle_leader_acts_at_its_next_heartbeat() {
+fn an_idle_leader_needs_no_tick_before_its_next_heartbeat() {
     let mut cluster = dynamic_cluster(3);
     for _ in 0..2 {
         for _ in 0..node(&mut cluster, 1).ticks_until_due() {
@@ -81,7 +81,7 @@ fn an_idle_leader_acts_at_its_next_heartbeat() {
 }
 
 #[test]
-fn a_leader_with_unfinished_work_acts_at_every_tick() {
+fn a_leader_with_unfinished_work_needs_every_tick() {
     let idle = || {
         let mut cluster = dynamic_cluster(3);
         assert!(node(&mut cluster, 1).ticks_until_due() > 1);
@@ -105,7 +105,7 @@ fn a_leader_with_unfinished_work_acts_at_every_tick() {
 }
 
 #[test]
-fn a_single_field_of_a_ready_is_work_for_the_host() {
+fn a_ready_with_any_field_set_is_not_empty() {
     assert!(Ready::default().is_empty());
     let regression = Regression { peer: NodeId(2), acknowledged: Index(2), shown: Index(1) };
     let readies = [

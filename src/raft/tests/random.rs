@@ -32,19 +32,19 @@ impl Drop for Named {
 }
 
 #[test]
-fn a_cluster_in_a_storm_keeps_its_promises_and_recovers() {
+fn random_faults_break_no_raft_invariant_and_the_cluster_converges() {
     each_world(|seed| drop(storm(seed, false, Version::V2)));
 }
 
 /// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred.
 #[test]
-fn members_come_and_go_in_a_storm() {
+fn membership_changes_under_random_faults_break_no_invariant() {
     each_world(|seed| drop(storm(seed, true, Version::V2)));
 }
 
 /// The cluster begins at version 3, and half of its proposals span several indexes.
 #[test]
-fn spans_stay_whole_in_a_storm() {
+fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
     each_world(|seed| {
         let chosen = storm(seed, seed % 2 == 1, Version::V3).chosen;

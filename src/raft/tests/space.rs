@@ -22,7 +22,7 @@ fn accepted(matched: u64, full: bool) -> Body {
 }
 
 #[test]
-fn a_leader_refuses_a_proposal_that_has_no_place_on_its_disk() {
+fn a_leader_refuses_a_proposal_that_does_not_fit_on_its_disk() {
     let mut cluster = dynamic_cluster(3);
     let leader = node(&mut cluster, 1);
     let last = leader.last_index();
@@ -54,7 +54,7 @@ fn a_follower_reports_room_when_its_log_limit_is_lifted() {
 }
 
 #[test]
-fn a_full_disk_takes_only_entries_of_earlier_terms_that_fit_its_files() {
+fn a_follower_with_a_full_disk_accepts_only_older_term_entries_that_fit_its_segments() {
     for (places, matched) in [(Some(4096), 2), (None, 1)] {
         let mut raft = follower_of_two(&[1], 1000);
         raft.set_no_space(true);

@@ -42,7 +42,7 @@ fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
 }
 
 #[test]
-fn spans_wait_until_every_member_has_supported_them_for_the_whole_probation() {
+fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait() {
     let (mut cluster, upgrade_wait) = (three(Version::V2), config(NodeId(1)).upgrade_wait());
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
@@ -96,7 +96,7 @@ fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
 }
 
 #[test]
-fn an_acknowledgement_of_half_a_span_counts_for_nothing() {
+fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
     let mut cluster = three(Version::V3);
     let id = cluster.leader().unwrap();
     let from = cluster.incarnation(NodeId(id.0 % 3 + 1));

@@ -49,7 +49,7 @@ fn no_election_follows_the_highest_term() {
 }
 
 #[test]
-fn a_follower_takes_over_only_from_its_known_leader() {
+fn a_follower_obeys_timeout_now_only_from_its_known_leader() {
     let mut raft = follower_of_two(&[1], 1000);
     from_leader(&mut raft, 1, Body::TimeoutNow);
     assert_eq!(role_and_term(&raft), (RoleKind::Follower, Term(1)));
@@ -59,7 +59,7 @@ fn a_follower_takes_over_only_from_its_known_leader() {
 }
 
 #[test]
-fn a_late_bootstrap_keeps_the_term_and_the_leader() {
+fn bootstrapping_after_a_heartbeat_keeps_the_known_term_and_leader() {
     let mut raft = Raft::new(config(NodeId(1)), Restored::default()).unwrap();
     from_leader(&mut raft, 5, HEARTBEAT);
     said(&mut raft);

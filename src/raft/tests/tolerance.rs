@@ -10,7 +10,7 @@ use crate::raft::role::progress::Progress;
 use crate::raft::{Body, Tolerance, Version};
 
 #[test]
-fn a_check_belongs_to_one_leader_in_one_term() {
+fn a_fault_tolerance_check_is_valid_only_for_its_leader_and_term() {
     let mut cluster = dynamic_cluster(3);
     assert_eq!(node(&mut cluster, 2).check_voters(), None);
     let check = node(&mut cluster, 1).check_voters().unwrap();
@@ -26,7 +26,7 @@ fn a_check_belongs_to_one_leader_in_one_term() {
 }
 
 #[test]
-fn a_voter_that_never_responded_does_not_count() {
+fn a_voter_that_never_responded_adds_no_fault_tolerance() {
     let mut cluster = Cluster::new(3, config);
     cluster.crash(NodeId(3), 0);
     elect(&mut cluster);
@@ -37,7 +37,7 @@ fn a_voter_that_never_responded_does_not_count() {
 }
 
 #[test]
-fn a_reconnected_voter_counts_once_it_has_shown_its_log() {
+fn a_reconnected_voter_adds_fault_tolerance_only_after_it_accepts_a_probe() {
     let mut cluster = dynamic_cluster(3);
     node(&mut cluster, 1).met(incarnation(3), Version::V1, ([127, 0, 0, 1], 7000).into());
     let check = node(&mut cluster, 1).check_voters().unwrap();
@@ -53,7 +53,7 @@ fn a_reconnected_voter_counts_once_it_has_shown_its_log() {
 }
 
 #[test]
-fn a_confirmation_needs_the_round_the_entries_and_a_working_disk() {
+fn a_follower_confirms_a_voter_check_only_with_the_round_the_entries_and_a_working_disk() {
     let mut peer = Progress::new(Index(9), Limits { count_max: 8, bytes_max: 1000 }, 0);
     assert!(peer.on_accepted(Index(9), false, Index(0), Index(9)));
     peer.round = 2;

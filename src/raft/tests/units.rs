@@ -81,7 +81,7 @@ fn reads_share_rounds_and_are_confirmed_once() {
 }
 
 #[test]
-fn config_is_checked_at_the_door() {
+fn an_invalid_raft_config_is_refused_with_its_reason() {
     let good = config(NodeId(1));
     assert_eq!(good.validate(), Ok(()));
     let check = |change: &dyn Fn(&mut crate::raft::Config), expected: ConfigError| {
@@ -112,7 +112,7 @@ pub(super) fn restored(terms: &[u64], term: u64) -> Restored {
 }
 
 #[test]
-fn what_the_disk_gave_back_is_checked() {
+fn inconsistent_restored_state_is_refused_at_startup() {
     let start = |restored| Raft::new(config(NodeId(1)), restored);
     let refused = |restored| match start(restored) {
         Ok(_) => panic!("started"),
@@ -144,7 +144,7 @@ fn what_the_disk_gave_back_is_checked() {
 }
 
 #[test]
-fn a_failed_read_loses_nothing() {
+fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
     let mut restored = restored(&[1, 1, 1], 1);
     restored.membership.voters = [NodeId(1)].into();
     restored.tail.clear();
@@ -186,7 +186,7 @@ pub(super) fn from_leader(raft: &mut Raft, term: u64, body: Body) {
 }
 
 #[test]
-fn late_news_of_a_sealed_segment_is_not_about_the_entries_that_replaced_it() {
+fn a_late_seal_report_does_not_evict_entries_that_replaced_the_sealed_entries() {
     let mut raft = follower_of_two(&[1, 1, 1], 0);
     let entries = vec![Entry::new(Position::new(2, 2), entry::command(b"new"))];
     let prev = Position::new(1, 1);
@@ -205,7 +205,7 @@ fn late_news_of_a_sealed_segment_is_not_about_the_entries_that_replaced_it() {
 
 /// Entries that one leader sent and the next one cut before they were written are not acknowledged.
 #[test]
-fn what_is_cut_before_it_is_written_is_not_acknowledged() {
+fn entries_truncated_before_their_write_are_not_acknowledged() {
     let mut raft = follower_of_two(&[1], 1000);
     let entry = |term, index| Entry::new(Position::new(index, term), entry::command(b"x"));
     let append =
@@ -229,7 +229,7 @@ fn what_is_cut_before_it_is_written_is_not_acknowledged() {
 
 /// Entries that a snapshot replaced before they were written are not acknowledged.
 #[test]
-fn what_a_snapshot_drops_before_it_is_written_is_not_acknowledged() {
+fn entries_dropped_by_a_snapshot_before_their_write_are_not_acknowledged() {
     let mut raft = follower_of_two(&[1], 1000);
     let entries = (2..=4).map(|index| filled(index, 2, 10)).collect();
     let prev = Position::new(1, 1);
@@ -244,7 +244,7 @@ fn what_a_snapshot_drops_before_it_is_written_is_not_acknowledged() {
 }
 
 #[test]
-fn an_append_does_not_join_the_batch_that_drops_the_log() {
+fn an_append_is_ignored_while_a_snapshot_resets_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let snapshot = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
@@ -267,7 +267,7 @@ fn an_append_does_not_join_the_batch_that_drops_the_log() {
 }
 
 #[test]
-fn own_snapshots_give_way_to_newer_ones() {
+fn an_older_local_snapshot_is_ignored_after_a_newer_snapshot() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let snapshot = |index| SnapshotId { position: Position::new(index, 1), length: 1, digest: [0; 32] };
     from_leader(
@@ -290,7 +290,7 @@ fn own_snapshots_give_way_to_newer_ones() {
 }
 
 #[test]
-fn an_own_snapshot_that_a_reset_overtook_is_ignored() {
+fn a_local_snapshot_is_ignored_after_a_leader_snapshot_has_reset_the_log() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     let newer = SnapshotId { position: Position::new(9, 2), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
@@ -303,13 +303,13 @@ fn an_own_snapshot_that_a_reset_overtook_is_ignored() {
 
 #[test]
 #[should_panic(expected = "snapshot at 3@1, applied 0")]
-fn a_snapshot_of_what_is_not_applied_is_a_bug_of_the_host() {
+fn publishing_a_snapshot_beyond_the_applied_index_panics() {
     let mut raft = follower_of_two(&[1, 1, 1], 1000);
     raft.snapshot_published(SnapshotId { position: Position::new(3, 1), length: 1, digest: [0; 32] });
 }
 
 #[test]
-fn an_entry_that_no_disk_takes_is_nobodys() {
+fn an_append_with_an_oversized_entry_is_dropped() {
     let mut raft = follower_of_two(&[1], usize::MAX);
     let max = raft.core.config.payload_max;
     let append = |size| {
@@ -327,7 +327,7 @@ fn an_entry_that_no_disk_takes_is_nobodys() {
 }
 
 #[test]
-fn a_snapshot_that_was_handed_over_is_awaited_for_a_while() {
+fn the_acknowledgement_of_a_sent_snapshot_is_awaited_until_a_timeout() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     assert!(!peer.awaits_snapshot(0, 50));
     peer.snapshot_asked(Index(0));
@@ -342,7 +342,7 @@ fn a_snapshot_that_was_handed_over_is_awaited_for_a_while() {
 
 /// Each try reads the whole file, and may fill the follower's disk.
 #[test]
-fn a_snapshot_that_fails_again_and_again_is_tried_less_often() {
+fn repeated_snapshot_failures_double_the_backoff_up_to_a_cap() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     peer.recent_active = true;
     let fail = |peer: &mut Progress| {
@@ -359,7 +359,7 @@ fn a_snapshot_that_fails_again_and_again_is_tried_less_often() {
 
 /// Otherwise, under enough write load, each snapshot would be outdated on arrival.
 #[test]
-fn while_an_empty_log_is_filled_what_it_needs_next_is_kept() {
+fn entries_after_a_snapshot_are_retained_while_an_empty_member_receives_it() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     peer.snapshot_asked(Index(5));
     (0..2).for_each(|_| peer.looked_at()); // a new follower counts as heard

@@ -44,7 +44,7 @@ fn damage(fs: &ModelFs) -> Files {
 /// After a crash at any call, the directory is unchanged, or is a new one with all old files quarantined. The files of an earlier
 /// quarantine stay until the new one is complete.
 #[test]
-fn a_damaged_directory_is_where_it_was_or_wholly_aside() {
+fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
     let (fs, dir, aside) = (ModelFs::new(1), Path::new(DIR), Path::new("/data/damaged"));
     let first = damage(&fs);
     set_aside(&fs, dir).unwrap();
@@ -87,7 +87,7 @@ fn a_damaged_directory_is_where_it_was_or_wholly_aside() {
 }
 
 #[test]
-fn real_files_are_set_aside_and_cleared() {
+fn real_files_are_quarantined_and_then_deleted() {
     let temp = tempfile::tempdir().unwrap();
     let (dir, fs) = (temp.path(), crate::quota::Quota::new(OsFs, 300_000));
     let disk = open(&fs, dir).unwrap();

@@ -31,7 +31,7 @@ fn first_bytes(fs: &ModelFs) -> Vec<u8> {
 }
 
 #[test]
-fn each_unsynced_sector_goes_its_own_way() {
+fn each_unsynced_sector_survives_a_power_cut_independently() {
     let fs = disk(3 * SECTOR);
     write(&fs, &[2; 3 * SECTOR], 0);
     assert_eq!(fs.outcomes(), 8);
@@ -44,7 +44,7 @@ fn each_unsynced_sector_goes_its_own_way() {
 }
 
 #[test]
-fn unsynced_bytes_reach_from_the_first_that_differs_to_the_last() {
+fn the_reported_unsynced_bytes_span_the_first_to_the_last_changed_byte() {
     for (offset, length) in [(0, 1), (31, 2), (33, 5), (SECTOR - 1, 2), (7, SECTOR + 40)] {
         let fs = disk(3 * SECTOR);
         write(&fs, &vec![2; length], offset as u64);
@@ -55,7 +55,7 @@ fn unsynced_bytes_reach_from_the_first_that_differs_to_the_last() {
 }
 
 #[test]
-fn a_fingerprint_follows_a_page_that_was_hashed_before() {
+fn the_disk_fingerprint_changes_when_a_hashed_page_is_rewritten() {
     let fs = disk(SECTOR);
     let before = fs.fingerprint();
     write(&fs, &[2], 7).sync_data().unwrap();
@@ -65,7 +65,7 @@ fn a_fingerprint_follows_a_page_that_was_hashed_before() {
 }
 
 #[test]
-fn what_is_synced_stays() {
+fn synced_bytes_survive_a_power_cut() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);
     assert_eq!(fs.unsynced(|path| path == at("a")), [[2; SECTOR]]);
@@ -75,7 +75,7 @@ fn what_is_synced_stays() {
 }
 
 #[test]
-fn every_version_of_a_sector_may_be_the_one_on_disk() {
+fn any_unsynced_version_of_a_sector_may_survive_a_power_cut() {
     let fs = disk(SECTOR);
     for version in 2..=4 {
         write(&fs, &[version; SECTOR], 0);
@@ -85,7 +85,7 @@ fn every_version_of_a_sector_may_be_the_one_on_disk() {
 }
 
 #[test]
-fn a_length_survives_or_not_apart_from_the_bytes() {
+fn an_unsynced_file_length_survives_a_power_cut_independently_of_the_bytes() {
     let fs = disk(SECTOR);
     write(&fs, &[2; SECTOR], SECTOR as u64);
     let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
@@ -93,7 +93,7 @@ fn a_length_survives_or_not_apart_from_the_bytes() {
 }
 
 #[test]
-fn a_sector_tears_only_when_asked() {
+fn a_sector_is_torn_only_by_a_tearing_power_cut() {
     let fs = disk(SECTOR);
     write(&fs, &[2; SECTOR], 0);
     let torn = |cut| {
@@ -105,7 +105,7 @@ fn a_sector_tears_only_when_asked() {
 }
 
 #[test]
-fn names_are_durable_after_a_directory_sync_only() {
+fn renames_and_unlinks_are_durable_only_after_a_directory_sync() {
     let fs = ModelFs::new(1);
     let dir = Path::new(DIR);
     fs.create_dir_all(dir).unwrap();
@@ -125,7 +125,7 @@ fn names_are_durable_after_a_directory_sync_only() {
 }
 
 #[test]
-fn several_names_go_their_own_ways() {
+fn unsynced_unlinks_survive_a_power_cut_independently() {
     let fs = disk(1);
     fs.put(&at("b"), vec![1]);
     fs.remove(&at("a")).unwrap();
@@ -135,7 +135,7 @@ fn several_names_go_their_own_ways() {
 }
 
 #[test]
-fn a_replaced_name_is_the_old_or_the_new_file_never_none() {
+fn a_power_cut_after_a_rename_leaves_the_old_or_the_new_file() {
     let fs = disk(1);
     let temp = fs.temp(Path::new(DIR)).unwrap();
     write_all_at(&temp, &[2], 0).unwrap();
@@ -146,7 +146,7 @@ fn a_replaced_name_is_the_old_or_the_new_file_never_none() {
 }
 
 #[test]
-fn a_dropping_sync_leaves_a_cache_newer_than_the_disk() {
+fn a_failed_sync_can_leave_the_page_cache_newer_than_the_disk() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);
     fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncDropped, lasting: false });
@@ -159,7 +159,7 @@ fn a_dropping_sync_leaves_a_cache_newer_than_the_disk() {
 }
 
 #[test]
-fn a_later_write_takes_the_lost_sectors_of_its_page_along() {
+fn a_later_write_to_a_page_also_persists_the_sectors_that_a_failed_sync_dropped() {
     let fs = disk(16 * SECTOR);
     let file = write(&fs, &[2; 16 * SECTOR], 0);
     fs.fail_nth(0, Effect::SyncDropped);
@@ -172,7 +172,7 @@ fn a_later_write_takes_the_lost_sectors_of_its_page_along() {
 }
 
 #[test]
-fn writing_lost_bytes_again_makes_them_durable() {
+fn rewriting_the_bytes_of_a_failed_sync_makes_them_durable() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);
     fs.fail_nth(0, Effect::SyncDropped);
@@ -182,7 +182,7 @@ fn writing_lost_bytes_again_makes_them_durable() {
 }
 
 #[test]
-fn a_sync_may_fail_with_everything_on_disk() {
+fn an_injected_sync_error_may_still_have_persisted_all_bytes() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);
     fs.fail_nth(0, Effect::SyncKept);
@@ -191,7 +191,7 @@ fn a_sync_may_fail_with_everything_on_disk() {
 }
 
 #[test]
-fn a_dropping_directory_sync_is_not_made_good_by_the_next() {
+fn a_later_directory_sync_does_not_repair_a_failed_directory_sync() {
     let fs = disk(1);
     fs.remove(&at("a")).unwrap();
     fs.fail_nth(0, Effect::SyncDropped);
@@ -202,7 +202,7 @@ fn a_dropping_directory_sync_is_not_made_good_by_the_next() {
 }
 
 #[test]
-fn the_nth_call_fails_and_only_it() {
+fn an_injected_fault_fails_only_the_chosen_call_unless_it_is_lasting() {
     let fs = disk(8);
     let file = fs.open(&at("a"), true).unwrap();
     fs.fail_nth(1, Effect::Eio);
@@ -219,7 +219,7 @@ fn the_nth_call_fails_and_only_it() {
 }
 
 #[test]
-fn short_calls_are_finished_by_the_helpers() {
+fn write_all_at_and_read_exact_at_complete_short_calls() {
     let fs = disk(0);
     let file = fs.open(&at("a"), true).unwrap();
     fs.fail_nth(0, Effect::Short);
@@ -234,7 +234,7 @@ fn short_calls_are_finished_by_the_helpers() {
 }
 
 #[test]
-fn a_quota_is_met_by_a_short_write_and_then_an_error() {
+fn a_write_beyond_the_quota_is_short_and_the_next_write_fails() {
     let fs = disk(0);
     fs.set_quota(Some(10));
     let file = fs.open(&at("a"), true).unwrap();
@@ -271,7 +271,7 @@ fn a_killed_process_leaves_its_temporary_files() {
 }
 
 #[test]
-fn photos_show_the_disk_behind_each_change() {
+fn recorded_states_show_the_disk_after_each_changing_call() {
     let fs = disk(SECTOR);
     fs.record_states();
     write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
@@ -282,7 +282,7 @@ fn photos_show_the_disk_behind_each_change() {
 }
 
 #[test]
-fn bad_sectors_are_read_errors_and_flips_stay() {
+fn bad_sectors_and_flipped_bits_persist_through_a_power_cut() {
     let fs = disk(2 * SECTOR);
     assert!(fs.flip(&at("a"), 600, 1) && !fs.flip(&at("a"), 5000, 1));
     fs.make_unreadable(&at("a"), 0);
@@ -296,7 +296,7 @@ fn bad_sectors_are_read_errors_and_flips_stay() {
 }
 
 #[test]
-fn many_facts_are_sampled_with_both_ends() {
+fn sampled_power_cuts_include_losing_all_and_keeping_all() {
     let fs = disk(40 * SECTOR);
     write(&fs, &[2; 40 * SECTOR], 0);
     let found: Vec<Vec<u8>> = fs.cuts(50, 9).map(|after| first_bytes(&after)).collect();
@@ -306,7 +306,7 @@ fn many_facts_are_sampled_with_both_ends() {
 }
 
 #[test]
-fn the_same_seed_gives_the_same_disk() {
+fn the_same_seed_gives_the_model_disk_the_same_entropy() {
     let run = |seed| {
         let fs = ModelFs::new(seed);
         (fs.entropy().unwrap(), fs.entropy().unwrap())
@@ -316,7 +316,7 @@ fn the_same_seed_gives_the_same_disk() {
 }
 
 #[test]
-fn a_lying_sync_loses_sectors_that_nobody_misses_before_the_cache_is_gone() {
+fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
     let lied = |seed| {
         let fs = disk(8 * SECTOR);
         fs.fail(Fault { on: Some(Op::SyncData), after: 0, effect: Effect::SyncLied(seed), lasting: false });
@@ -336,7 +336,7 @@ fn a_lying_sync_loses_sectors_that_nobody_misses_before_the_cache_is_gone() {
 }
 
 #[test]
-fn a_stray_sector_lands_elsewhere_and_its_place_stays_old() {
+fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
     let strayed = |seed| {
         let fs = disk(8 * SECTOR);
         fs.put(&at("b"), vec![9; 4 * SECTOR]);
@@ -360,7 +360,7 @@ fn a_stray_sector_lands_elsewhere_and_its_place_stays_old() {
 }
 
 #[test]
-fn rot_is_seen_when_the_cache_is_gone() {
+fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
     let fs = disk(2 * SECTOR);
     assert!(fs.rot(&at("a"), SECTOR, 1));
     assert!(!fs.rot(&at("a"), 2 * SECTOR, 1));
@@ -375,7 +375,7 @@ fn rot_is_seen_when_the_cache_is_gone() {
 }
 
 #[test]
-fn a_map_may_be_misread_once() {
+fn an_injected_misread_corrupts_only_one_memory_map() {
     let fs = disk(SECTOR);
     fs.fail(Fault { on: Some(Op::Map), after: 0, effect: Effect::Misread(7), lasting: false });
     let file = fs.open(&at("a"), false).unwrap();
@@ -386,7 +386,7 @@ fn a_map_may_be_misread_once() {
 }
 
 #[test]
-fn a_file_without_a_name_is_there_for_whoever_has_it_open_and_for_nobody_else() {
+fn an_unlinked_file_stays_readable_until_its_last_handle_is_closed() {
     let fs = disk(SECTOR);
     let files = || fs.state().disk.inodes.len();
     let file = write(&fs, &[2; SECTOR], 0);

@@ -249,7 +249,7 @@ mod tests {
 
     /// Older versions lock only the lock file, and still run during a rolling upgrade.
     #[test]
-    fn a_program_that_locks_the_file_alone_is_kept_out_and_keeps_out() {
+    fn the_directory_lock_and_an_old_releases_file_lock_exclude_each_other() {
         let temp = tempfile::tempdir().unwrap();
         let file = fs::File::create(temp.path().join(LOCK)).unwrap();
         let theirs = || flock(&file, FlockOperation::NonBlockingLockExclusive);
@@ -262,7 +262,7 @@ mod tests {
 
     /// A killed process releases its locks after its memory.
     #[test]
-    fn a_holder_that_is_ending_is_waited_for() {
+    fn a_lock_claim_waits_for_a_holder_that_is_exiting() {
         let temp = tempfile::tempdir().unwrap();
         let held = at_once(temp.path()).unwrap();
         assert!(matches!(at_once(temp.path()), Err(LockError::Held { .. })));
@@ -277,7 +277,7 @@ mod tests {
 
     /// A runtime cannot end while one of its blocking threads waits.
     #[test]
-    fn a_wait_ends_when_its_caller_has_given_up() {
+    fn the_wait_for_a_lock_ends_when_its_caller_cancels() {
         let temp = tempfile::tempdir().unwrap();
         let _held = at_once(temp.path()).unwrap();
         let dir = OsDir::new(temp.path()).lock_timeout(Duration::MAX);
@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_holder_in_another_container_is_not_taken_for_this_process() {
+    fn a_lock_holder_with_the_same_pid_in_another_container_is_not_taken_for_this_process() {
         let temp = tempfile::tempdir().unwrap();
         drop(at_once(temp.path()).unwrap());
         let theirs = fs::File::open(temp.path()).unwrap();

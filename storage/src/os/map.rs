@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_there_is_read_and_no_more() {
+    fn a_mapped_read_stops_at_the_end_of_the_file() {
         for map in both(10_000).1 {
             assert_eq!(map.len(), 10_000);
             assert_eq!(map.read(4_095, 3).unwrap(), [0xFF, 0, 1].as_slice());
@@ -152,7 +152,7 @@ mod tests {
 
     /// At a segment rotation the process may have no free descriptor.
     #[test]
-    fn positioned_reads_go_through_the_descriptor_that_was_open() {
+    fn positioned_reads_reuse_the_open_file_descriptor() {
         let file = tempfile::tempfile().unwrap();
         let open = file.as_raw_fd();
         assert_eq!(PositionedReader::new(file).unwrap().file.as_raw_fd(), open);
@@ -160,7 +160,7 @@ mod tests {
 
     #[cfg(target_os = "linux")]
     #[test]
-    fn a_file_is_reopened_only_while_its_name_leads_to_it() {
+    fn a_mapped_file_is_not_reopened_after_another_file_takes_its_name() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("segment");
         let file = File::create(&path).unwrap();
@@ -173,7 +173,7 @@ mod tests {
 
     /// Touching the truncated range of the map would kill this process.
     #[test]
-    fn a_file_that_was_cut_short_is_an_error_and_no_signal() {
+    fn reading_a_truncated_mapped_file_is_an_error_instead_of_sigbus() {
         let (file, maps) = both(20_000);
         let earlier: Vec<Bytes> = maps.iter().map(|map| map.read(16_384, 2).unwrap()).collect();
         file.set_len(5_000).unwrap();

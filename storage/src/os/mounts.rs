@@ -97,7 +97,7 @@ garbage
 ";
 
     #[test]
-    fn mounts_that_keep_nothing_are_told_from_those_that_do() {
+    fn volatile_mounts_are_distinguished_from_durable_mounts() {
         let mounts: Vec<Mount<'_>> = MOUNTS.lines().filter_map(Mount::parse).collect();
         let check = |id, words: Option<&str>| match (non_durability_reason(&mounts, id), words) {
             (Some(why), Some(words)) => assert!(why.contains(words), "{id}: {why}"),

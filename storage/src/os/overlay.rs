@@ -170,7 +170,7 @@ mod tests {
     use crate::fs::write_all_at;
 
     #[test]
-    fn reads_see_every_write_and_the_disk_sees_none() {
+    fn overlay_writes_are_visible_to_reads_but_never_reach_the_disk() {
         let dir = tempfile::tempdir().unwrap();
         let on_disk: Vec<u8> = (0..10_000_u32).map(|at| (at % 251 + 1) as u8).collect();
         std::fs::write(dir.path().join("file"), &on_disk).unwrap();

@@ -53,7 +53,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn frames_have_these_bytes() {
+fn log_frames_match_the_golden_bytes() {
     let golden = [
         "010000006000000028000000000000000600000000000000f0fd000002000000cdcf0f891a210c16\
          e8fd0000020000000200000000000000030000000000000007000000000000002800000000000000\
@@ -77,7 +77,7 @@ fn frames_have_these_bytes() {
 }
 
 #[test]
-fn frames_come_back_as_they_were() {
+fn every_kind_of_log_frame_round_trips() {
     for record in records() {
         let frame = encoded(&record, 4096);
         assert_eq!(frame.len() % 8, 0);
@@ -101,14 +101,14 @@ fn frames_come_back_as_they_were() {
 }
 
 #[test]
-fn lengths_are_what_is_reserved_for_them() {
+fn encoded_frame_lengths_match_their_constants() {
     let len = |at: usize| encoded(&records()[at], 4096).len() as u64;
     assert_eq!([len(0), len(1), len(2)], [OPEN_LEN, HARD_STATE_LEN, TRUNCATE_LEN]);
     assert_eq!([len(4), len(5), len(6)], [SNAPSHOT_LEN, SYNCED_LEN, SEAL_LEN]);
 }
 
 #[test]
-fn no_flipped_bit_passes() {
+fn every_flipped_bit_in_a_log_frame_is_detected() {
     for record in records() {
         let frame = encoded(&record, 4096);
         for bit in 0..frame.len() * 8 {
@@ -121,7 +121,7 @@ fn no_flipped_bit_passes() {
 }
 
 #[test]
-fn a_frame_passes_in_its_place_only() {
+fn a_log_frame_verifies_only_at_its_own_offset_and_in_its_own_segment() {
     for record in records() {
         let frame = encoded(&record, 4096);
         let moved = file_with(&frame, 4104);
@@ -134,7 +134,7 @@ fn a_frame_passes_in_its_place_only() {
 }
 
 #[test]
-fn a_cut_frame_is_never_valid() {
+fn a_truncated_log_frame_is_never_valid() {
     for record in records() {
         let frame = encoded(&record, 4096);
         for cut in 0..frame.len() {
@@ -149,7 +149,7 @@ fn a_cut_frame_is_never_valid() {
 }
 
 #[test]
-fn a_length_beyond_the_file_is_bad_and_tells_its_entry() {
+fn a_frame_longer_than_its_file_is_bad_and_still_names_its_entry() {
     let mut frame = encoded(&records()[3], 4096);
     frame[4..8].copy_from_slice(&u32::MAX.to_le_bytes());
     let crc = ChecksumSeed::new(&header()).header_crc(4096, &frame[..36]);
@@ -162,7 +162,7 @@ fn a_length_beyond_the_file_is_bad_and_tells_its_entry() {
 }
 
 #[test]
-fn a_sound_frame_that_makes_no_sense_is_an_error() {
+fn a_frame_with_valid_checksums_and_invalid_fields_is_an_error() {
     let frame = |kind, payload: &'static [u8]| Frame {
         kind,
         earlier: 0,
@@ -195,7 +195,7 @@ fn a_sound_frame_that_makes_no_sense_is_an_error() {
 }
 
 #[test]
-fn the_highest_promise_is_found_at_any_place() {
+fn the_scan_finds_the_highest_durable_lsn_at_any_offset() {
     let seed = ChecksumSeed::new(&header());
     let mut file = vec![0x11; 8192];
     assert_eq!(highest_durable_lsn(&seed, &file, 4096), None);
@@ -211,7 +211,7 @@ fn the_highest_promise_is_found_at_any_place() {
 
 /// A payload may hold any bytes, and one in 2^32 of its offsets passes for a header. A torn payload must not look like damage.
 #[test]
-fn a_promise_of_what_lies_behind_it_is_none() {
+fn a_frame_cannot_prove_a_later_offset_durable() {
     let header = header();
     let seed = ChecksumSeed::new(&header);
     for (durable, counts) in [(4800, true), (4801, false)] {

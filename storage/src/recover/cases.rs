@@ -144,7 +144,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_witness_refuses_and_only_an_unattested_end_grows_the_log() {
+    fn recovery_refuses_only_provably_synced_damage_and_appends_only_a_missing_witness() {
         for found in [Found::Zero, Found::Bad] {
             for location in [EndLocation::Start, EndLocation::Inside] {
                 assert_eq!(step(found, location, Witness::ProvesSync), Step::Refuse);

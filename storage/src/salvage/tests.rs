@@ -49,7 +49,7 @@ fn segments(fs: &ModelFs) -> Vec<PathBuf> {
 }
 
 #[test]
-fn a_sound_log_is_read_to_its_end() {
+fn salvage_reads_an_intact_log_to_its_end() {
     let fs = log();
     let mut found = salvage(fs.clone(), Path::new(DIR), 77).unwrap();
     assert_eq!((found.last(Index(u64::MAX)), found.term()), (Position::new(100, 3), Term(7)));
@@ -65,7 +65,7 @@ fn a_sound_log_is_read_to_its_end() {
 
 /// Any damaged byte loses only a few entries, and an overwritten entry is not returned in place of its lost replacement.
 #[test]
-fn damage_takes_what_it_hits() {
+fn salvage_loses_only_the_entries_near_a_flipped_bit() {
     let fs = log();
     for path in segments(&fs) {
         for byte in (0..8192).step_by(61) {
@@ -91,7 +91,7 @@ fn damage_takes_what_it_hits() {
 }
 
 #[test]
-fn nothing_but_an_unreadable_or_missing_file_is_lost() {
+fn salvage_loses_only_the_entries_of_a_missing_segment() {
     let fs = log();
     let paths = segments(&fs);
     let mut last = 0;

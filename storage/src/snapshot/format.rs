@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_header_has_only_values_that_are_written() {
+    fn a_snapshot_header_with_a_valid_checksum_and_invalid_fields_is_refused() {
         let sound = header();
         assert_eq!(decode_header(&sound).unwrap().0.membership.voters.len(), 3);
         let of = |at: usize, value: &[u8]| decode_header(&resealed(header(), at, value)).unwrap_err();
@@ -348,7 +348,7 @@ mod tests {
     }
 
     #[test]
-    fn a_header_has_voters_or_a_roster() {
+    fn a_snapshot_header_holds_either_voters_or_an_encoded_configuration() {
         let sound = with_roster(b"roster");
         let (found, roster) = decode_header(&sound).unwrap();
         assert!(found.membership.voters.is_empty() && found.position == Position::new(7, 2));
@@ -372,7 +372,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sealed_trailer_has_only_values_that_are_written() {
+    fn a_snapshot_trailer_with_a_valid_checksum_and_invalid_fields_is_refused() {
         let trailer = Trailer { content: 5, length: 150, digest: [3; 32] };
         let sound = encode_trailer(&trailer);
         assert_eq!(decode_trailer(&sound), Ok(trailer));

@@ -65,7 +65,7 @@ fn damaged_at(fs: &ModelFs, id: &SnapshotId) -> u64 {
 }
 
 #[test]
-fn names_are_strict() {
+fn only_canonical_snapshot_file_names_parse() {
     let name = "snap-0000000000001234-0000000000000007.snap";
     assert_eq!(file_name(header().position), name);
     assert_eq!(parse_file_name(name), Some(header().position));
@@ -83,7 +83,7 @@ fn names_are_strict() {
 }
 
 #[test]
-fn the_bytes_stay_what_they_are() {
+fn a_written_snapshot_matches_the_golden_bytes() {
     let fs = disk();
     let id = write(&fs, b"hello").unwrap();
     let hex: String = fs.peek(&path()).unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
@@ -92,7 +92,7 @@ fn the_bytes_stay_what_they_are() {
 }
 
 #[test]
-fn golden_bytes_are_read() {
+fn the_golden_snapshot_file_is_readable() {
     let bytes: Vec<u8> =
         (0..GOLDEN.len()).step_by(2).map(|at| u8::from_str_radix(&GOLDEN[at..at + 2], 16).unwrap()).collect();
     let fs = disk();
@@ -104,7 +104,7 @@ fn golden_bytes_are_read() {
 
 /// The file of [`header`] with a roster, here 12 bytes, and the content `hello`.
 #[test]
-fn the_bytes_with_a_roster_stay_what_they_are() {
+fn a_snapshot_with_a_configuration_matches_the_golden_bytes() {
     let fs = disk();
     let mut writer =
         Writer::with_roster(fs.clone(), Path::new(DIR), header(), b"\x03\x01the roster").unwrap();
@@ -121,7 +121,7 @@ fn the_bytes_with_a_roster_stay_what_they_are() {
 }
 
 #[test]
-fn every_length_around_a_chunk_comes_back() {
+fn snapshots_with_lengths_around_chunk_boundaries_round_trip() {
     for length in [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, 3 * CHUNK, 3 * CHUNK + 17] {
         let fs = disk();
         let content = pattern(length);
@@ -135,7 +135,7 @@ fn every_length_around_a_chunk_comes_back() {
 }
 
 #[test]
-fn where_one_write_ends_leaves_no_trace() {
+fn a_snapshot_file_does_not_depend_on_how_its_writes_are_split() {
     let content = pattern(2 * CHUNK + 99);
     let whole = write(&disk(), &content).unwrap();
     for piece in [1000, CHUNK - 1, CHUNK + 1] {
@@ -146,7 +146,7 @@ fn where_one_write_ends_leaves_no_trace() {
 }
 
 #[test]
-fn every_flipped_bit_is_found_where_it_is() {
+fn every_flipped_bit_in_a_snapshot_is_reported_at_its_section() {
     let fs = disk();
     let id = write(&fs, &pattern(200)).unwrap();
     let (chunk, trailer) = (header_len(), id.length as usize - TRAILER);
@@ -182,7 +182,7 @@ fn a_flipped_bit_in_a_later_chunk_names_that_chunk() {
 }
 
 #[test]
-fn swapped_chunks_are_found() {
+fn swapped_snapshot_chunks_are_detected() {
     let fs = disk();
     let id = write(&fs, &pattern(3 * CHUNK)).unwrap();
     fs.damage(&path(), |bytes| {
@@ -194,7 +194,7 @@ fn swapped_chunks_are_found() {
 }
 
 #[test]
-fn every_shorter_and_longer_file_is_refused() {
+fn a_truncated_or_extended_snapshot_file_is_refused() {
     let fs = disk();
     let id = write(&fs, &pattern(300)).unwrap();
     for length in 0..id.length {
@@ -218,7 +218,7 @@ fn every_shorter_and_longer_file_is_refused() {
 }
 
 #[test]
-fn a_sound_file_in_another_place_is_refused() {
+fn an_intact_snapshot_under_the_name_of_another_position_is_refused() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
     let bytes = fs.peek(&path()).unwrap();
@@ -231,7 +231,7 @@ fn a_sound_file_in_another_place_is_refused() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn the_error_for_a_missing_snapshot_names_its_file() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
     fs.delete(&path());
@@ -241,7 +241,7 @@ fn a_missing_file_is_named() {
 }
 
 #[test]
-fn a_later_version_is_not_called_damage() {
+fn a_snapshot_of_a_later_format_is_unsupported_and_not_damaged() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
     fs.damage(&path(), |bytes| {
@@ -255,7 +255,7 @@ fn a_later_version_is_not_called_damage() {
 }
 
 #[test]
-fn a_forged_file_with_sound_checksums_fails_its_digest() {
+fn a_changed_snapshot_with_valid_chunk_checksums_fails_its_digest() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
     fs.damage(&path(), |bytes| {
@@ -271,7 +271,7 @@ fn a_forged_file_with_sound_checksums_fails_its_digest() {
 
 /// Both lengths in the trailer must match the file, even if the trailer's checksum is valid.
 #[test]
-fn a_forged_trailer_with_other_lengths_is_found() {
+fn a_snapshot_trailer_with_wrong_lengths_is_detected() {
     let trailer = |id: &SnapshotId| Trailer { content: 7, length: id.length, digest: id.digest };
     let forged: [fn(Trailer) -> Trailer; 3] = [
         |trailer| Trailer { length: trailer.length + 1, ..trailer },
@@ -295,7 +295,7 @@ fn a_forged_trailer_with_other_lengths_is_found() {
 
 /// For instance without a free file descriptor. After a later failure the state of the disk is unknown.
 #[test]
-fn what_could_not_even_be_begun_may_be_tried_again() {
+fn a_snapshot_error_before_any_write_is_retryable_and_later_errors_are_fatal() {
     for (op, is_final) in [(Op::Temp, false), (Op::Open, false), (Op::SyncData, true), (Op::Persist, true)] {
         let fs = disk();
         fs.fail(Fault { on: Some(op), after: 0, effect: Effect::Eio, lasting: false });
@@ -312,7 +312,7 @@ fn what_could_not_even_be_begun_may_be_tried_again() {
 }
 
 #[test]
-fn a_bad_sector_is_an_error_with_its_place() {
+fn a_bad_sector_in_a_snapshot_is_reported_with_its_offset() {
     let fs = disk();
     let id = write(&fs, &pattern(2 * CHUNK)).unwrap();
     fs.make_unreadable(&path(), 200);
@@ -323,7 +323,7 @@ fn a_bad_sector_is_an_error_with_its_place() {
 }
 
 #[test]
-fn content_damaged_after_the_check_is_not_handed_out() {
+fn snapshot_content_damaged_after_verification_is_not_returned() {
     let fs = disk();
     let id = write(&fs, &pattern(2 * CHUNK)).unwrap();
     let mut reader = Reader::open(&fs, Path::new(DIR), &id).unwrap();
@@ -335,7 +335,7 @@ fn content_damaged_after_the_check_is_not_handed_out() {
 }
 
 #[test]
-fn too_many_members_are_refused() {
+fn a_snapshot_header_with_too_many_voters_is_refused() {
     let voters = (1..=MEMBERS_MAX as u64).map(NodeId).collect();
     let most = Header { membership: Membership { voters }, ..header() };
     let id = Writer::create(disk(), Path::new(DIR), most.clone()).unwrap().publish().unwrap();
@@ -347,7 +347,7 @@ fn too_many_members_are_refused() {
 }
 
 #[test]
-fn a_large_snapshot_is_synced_as_it_goes() {
+fn a_large_snapshot_is_synced_in_steps_while_it_is_written() {
     let fs = disk();
     let mut writer = Writer::create(fs.clone(), Path::new(DIR), header()).unwrap();
     let piece = pattern(1 << 20);
@@ -360,7 +360,7 @@ fn a_large_snapshot_is_synced_as_it_goes() {
 }
 
 #[test]
-fn publishing_syncs_then_renames_then_syncs_the_directory() {
+fn publishing_a_snapshot_syncs_the_file_renames_it_and_syncs_the_directory() {
     let fs = disk();
     fs.keep_trace();
     write(&fs, b"content").unwrap();
@@ -371,7 +371,7 @@ fn publishing_syncs_then_renames_then_syncs_the_directory() {
 
 /// After a power cut at any moment, a file under a snapshot's name is complete. It exists once `publish` has returned.
 #[test]
-fn a_named_file_is_whole_after_any_crash() {
+fn a_snapshot_under_its_final_name_is_complete_after_any_crash() {
     let fs = disk();
     fs.record_states();
     let id = write(&fs, &pattern(1500)).unwrap();
@@ -389,7 +389,7 @@ fn a_named_file_is_whole_after_any_crash() {
 }
 
 #[test]
-fn a_failure_at_any_call_publishes_nothing_unsound() {
+fn an_io_failure_at_any_call_publishes_no_damaged_snapshot() {
     let effects = [Effect::Eio, Effect::Enospc, Effect::Short, Effect::SyncDropped, Effect::SyncKept];
     let calls = {
         let fs = disk();
@@ -415,7 +415,7 @@ fn a_failure_at_any_call_publishes_nothing_unsound() {
 }
 
 #[test]
-fn a_failed_writer_stays_failed() {
+fn a_snapshot_writer_refuses_all_calls_after_a_failure() {
     let fs = disk();
     let mut writer = Writer::create(fs.clone(), Path::new(DIR), header()).unwrap();
     fs.fail_nth(0, Effect::Enospc);
@@ -426,7 +426,7 @@ fn a_failed_writer_stays_failed() {
 }
 
 #[test]
-fn space_that_comes_back_is_used() {
+fn a_snapshot_that_found_no_space_succeeds_once_space_is_freed() {
     let fs = disk();
     fs.set_quota(Some(1000));
     assert!(matches!(write(&fs, &pattern(5000)), Err(SnapshotError::NoSpace { .. })));
@@ -436,7 +436,7 @@ fn space_that_comes_back_is_used() {
 }
 
 #[test]
-fn a_sound_snapshot_is_never_replaced() {
+fn an_intact_snapshot_file_is_never_overwritten() {
     let fs = disk();
     let first = write(&fs, b"first").unwrap();
     assert_eq!(write(&fs, b"first").unwrap(), first);
@@ -446,7 +446,7 @@ fn a_sound_snapshot_is_never_replaced() {
 }
 
 #[test]
-fn a_damaged_snapshot_is_replaced() {
+fn a_damaged_snapshot_file_is_overwritten_by_a_new_write() {
     let fs = disk();
     let first = write(&fs, b"first").unwrap();
     fs.flip(&path(), 20, 0);
@@ -467,7 +467,7 @@ fn receiver(fs: &ModelFs, id: SnapshotId) -> Receiver<ModelFs> {
 }
 
 #[test]
-fn a_received_file_is_the_sent_one() {
+fn a_received_snapshot_equals_the_sent_file() {
     let (id, raw) = announced(&pattern(CHUNK + 1000));
     let fs = disk();
     let mut receiver = receiver(&fs, id);
@@ -486,7 +486,7 @@ fn a_received_file_is_the_sent_one() {
 }
 
 #[test]
-fn every_flipped_bit_on_the_way_publishes_nothing() {
+fn a_snapshot_with_a_bit_flipped_in_transit_is_not_published() {
     let (id, raw) = announced(&pattern(100));
     for bit in 0..raw.len() * 8 {
         let fs = disk();
@@ -500,7 +500,7 @@ fn every_flipped_bit_on_the_way_publishes_nothing() {
 }
 
 #[test]
-fn another_snapshot_than_the_announced_is_refused() {
+fn a_received_snapshot_that_differs_from_the_announced_id_is_refused() {
     let (id, _) = announced(b"aaaa");
     let (_, other) = announced(b"bbbb");
     let fs = disk();
@@ -511,7 +511,7 @@ fn another_snapshot_than_the_announced_is_refused() {
 }
 
 #[test]
-fn fewer_or_more_bytes_than_announced_are_refused() {
+fn a_received_snapshot_shorter_or_longer_than_announced_is_refused() {
     let (id, raw) = announced(b"content");
     let fs = disk();
     let mut short = receiver(&fs, id);
@@ -522,7 +522,7 @@ fn fewer_or_more_bytes_than_announced_are_refused() {
 }
 
 #[test]
-fn announced_lengths_are_checked_first() {
+fn an_announced_snapshot_length_is_checked_before_any_byte_is_received() {
     let (id, _) = announced(b"content");
     let create = |length, limit| {
         let id = SnapshotId { length, ..id };
@@ -534,7 +534,7 @@ fn announced_lengths_are_checked_first() {
 }
 
 #[test]
-fn a_received_snapshot_does_not_replace_another_sound_one() {
+fn a_received_snapshot_does_not_replace_a_different_intact_snapshot() {
     let (id, raw) = announced(b"theirs");
     let fs = disk();
     let ours = write(&fs, b"ours").unwrap();
@@ -545,7 +545,7 @@ fn a_received_snapshot_does_not_replace_another_sound_one() {
 }
 
 #[test]
-fn a_mapped_snapshot_outlives_its_name() {
+fn a_mapped_snapshot_stays_readable_after_its_file_is_unlinked() {
     let fs = disk();
     let id = write(&fs, b"content").unwrap();
     let reader = Reader::open(&fs, Path::new(DIR), &id).unwrap();
@@ -572,7 +572,7 @@ const GOLDEN_ROSTER: &str = concat!(
 );
 
 #[test]
-fn content_is_read_back_while_it_arrives_and_the_digest_still_decides() {
+fn a_snapshot_is_readable_while_it_arrives_but_published_only_with_the_right_digest() {
     let (theirs, content) = (disk(), pattern(3 * CHUNK + 5));
     let id = write(&theirs, &content).unwrap();
     let file = theirs.peek(&path()).unwrap();

@@ -109,7 +109,7 @@ fn a_merge_keeps_the_newest_record_and_drops_tombstones_only_up_to_the_horizon()
 }
 
 #[test]
-fn a_cached_read_gives_up_until_a_blocking_one_has_filled_the_cache() {
+fn a_cache_only_read_fails_until_a_blocking_read_has_filled_the_cache() {
     let records = (0..500_u32).map(|number| (number.to_be_bytes().into(), (Some(vec![1; 20]), 1))).collect();
     let table = write(&directory(64), TableName { after: 0, through: 1 }, &records);
     let get = |access| table.get(Part::Pairs, &77_u32.to_be_bytes(), access).map(|found| found.is_some());
@@ -129,7 +129,7 @@ fn the_longest_keys_and_values_fit_and_the_index_stays_small() {
 }
 
 #[test]
-fn the_cover_leaves_out_contained_and_later_tables_and_names_a_gap() {
+fn table_selection_skips_contained_and_later_tables_and_reports_a_gap() {
     let names = |ranges: &[(u64, u64)]| -> Vec<_> {
         ranges.iter().map(|&(after, through)| TableName { after, through }).collect()
     };
@@ -143,7 +143,7 @@ fn the_cover_leaves_out_contained_and_later_tables_and_names_a_gap() {
 }
 
 #[test]
-fn a_table_has_golden_bytes_and_a_later_version_is_no_damage() {
+fn a_table_matches_the_golden_bytes_and_a_later_format_is_unsupported() {
     let golden = [
         // magic
         "5241465454424c01",
@@ -189,7 +189,7 @@ fn a_table_has_golden_bytes_and_a_later_version_is_no_damage() {
 }
 
 #[test]
-fn the_hits_and_misses_of_all_threads_are_counted() {
+fn block_cache_hits_and_misses_are_counted_across_threads() {
     let (dir, name) = (directory(BLOCK_BYTES), TableName { after: 0, through: 1 });
     let table = write(&dir, name, &[(b"key".to_vec(), (Some(vec![1]), 1))].into());
     let get = |access| table.get(Part::Pairs, b"key", access).is_ok();

@@ -82,7 +82,7 @@ impl Fs for CountingFs {
 }
 
 #[test]
-fn one_write_and_one_fdatasync_a_batch_rotation_included() {
+fn each_batch_costs_one_fdatasync_even_at_a_segment_rotation() {
     let temp = tempfile::tempdir().unwrap();
     let fs = CountingFs::default();
     let mut log = Log::open(&fs, temp.path(), options()).unwrap();

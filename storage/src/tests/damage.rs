@@ -39,7 +39,7 @@ fn refusal(fs: &ModelFs) -> Damage {
 }
 
 #[test]
-fn a_flipped_bit_is_named_or_changes_nothing() {
+fn a_flipped_bit_in_the_log_is_reported_at_its_frame_or_is_harmless() {
     let (fs, expected) = sound();
     let all_frames = frames(&fs);
     let end_of = |id| all_frames.iter().rev().find(|frame| frame.0 == id).map_or(4096, |frame| frame.1);
@@ -78,7 +78,7 @@ fn a_flipped_bit_is_named_or_changes_nothing() {
 }
 
 #[test]
-fn a_damaged_payload_still_tells_its_entry() {
+fn the_damage_report_for_a_corrupt_payload_names_its_entry() {
     let (fs, _) = sound();
     let bytes = fs.peek(&segment(2)).unwrap();
     let at = bytes.windows(5).position(|window| window == b"40@1 ").unwrap();
@@ -93,7 +93,7 @@ fn a_damaged_payload_still_tells_its_entry() {
 }
 
 #[test]
-fn the_last_acknowledged_batch_is_convicted_by_its_witness() {
+fn damage_in_the_last_acknowledged_batch_is_not_taken_for_a_torn_tail() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -107,7 +107,7 @@ fn the_last_acknowledged_batch_is_convicted_by_its_witness() {
 }
 
 #[test]
-fn a_segment_shorter_than_made_is_named_at_any_length() {
+fn a_segment_truncated_to_any_length_is_reported_as_damage() {
     let (fs, _) = sound();
     for id in segments(&fs) {
         for len in (0..8192).step_by(37).chain([4095, 4096, 4097, 8184, 8191]) {
@@ -124,7 +124,7 @@ fn a_segment_shorter_than_made_is_named_at_any_length() {
 }
 
 #[test]
-fn a_longer_segment_is_named() {
+fn an_extended_segment_file_is_reported_as_damage() {
     let (fs, _) = sound();
     fs.damage(&segment(2), |bytes| {
         bytes.push(0);
@@ -134,7 +134,7 @@ fn a_longer_segment_is_named() {
 }
 
 #[test]
-fn a_missing_segment_is_found() {
+fn a_missing_segment_is_reported_as_damage_unless_it_was_a_spare() {
     let (fs, expected) = sound();
     let all = segments(&fs);
     let begun = frames(&fs).last().unwrap().0;
@@ -155,7 +155,7 @@ fn a_missing_segment_is_found() {
 /// The snapshot record that lets a log begin in its last segment follows that segment's first frames. Damage in those frames is
 /// reported there, and not as a loss of the purged older segments.
 #[test]
-fn damage_before_the_mark_by_which_the_log_begins_is_named() {
+fn damage_before_the_snapshot_record_is_reported_in_its_segment_and_not_as_missing_segments() {
     let fs = ModelFs::new(1);
     // Large enough that a snapshot record causes no rotation.
     let options = Options { segment_bytes: 16_384, ..options() };
@@ -185,7 +185,7 @@ fn damage_before_the_mark_by_which_the_log_begins_is_named() {
 }
 
 #[test]
-fn no_segment_at_all_is_damage() {
+fn a_directory_that_lost_all_segments_is_reported_as_damaged() {
     let (fs, _) = sound();
     for id in segments(&fs) {
         fs.delete(&segment(id));
@@ -194,7 +194,7 @@ fn no_segment_at_all_is_damage() {
 }
 
 #[test]
-fn swapped_and_duplicated_segments_are_found() {
+fn swapped_and_duplicated_segments_are_reported_as_damage() {
     let (fs, _) = sound();
     let (first, second) = (fs.peek(&segment(1)).unwrap(), fs.peek(&segment(2)).unwrap());
     let swapped = fs.kill();
@@ -212,7 +212,7 @@ fn swapped_and_duplicated_segments_are_found() {
 }
 
 #[test]
-fn a_foreign_segment_is_found() {
+fn a_segment_from_another_directory_is_reported_as_damage() {
     let (fs, _) = sound();
     let (other, _) = {
         let fs = ModelFs::new(2);
@@ -229,7 +229,7 @@ fn a_foreign_segment_is_found() {
 }
 
 #[test]
-fn frames_of_another_place_do_not_pass() {
+fn a_frame_copied_from_another_offset_or_segment_is_reported_as_damage() {
     let (fs, _) = sound();
     // Copies an entry's frame over the next frame of its file, and then a frame from another file.
     let at: Vec<u64> = frames(&fs).iter().filter(|f| f.0 == 1 && f.2 == "ENTRY").map(|f| f.1).collect();
@@ -250,7 +250,7 @@ fn frames_of_another_place_do_not_pass() {
 }
 
 #[test]
-fn zeroed_frames_before_a_witness_are_found() {
+fn zeroed_frames_that_were_provably_synced_are_reported_as_damage() {
     let (fs, _) = sound();
     let all = frames(&fs);
     for (id, offset, kind, _) in &all[..all.len() - 1] {
@@ -265,7 +265,7 @@ fn zeroed_frames_before_a_witness_are_found() {
 }
 
 #[test]
-fn an_unreadable_sector_is_damage_not_an_end() {
+fn an_unreadable_sector_is_damage_and_not_the_end_of_the_log() {
     let (fs, _) = sound();
     fs.make_unreadable(&segment(2), 10);
     let damage = refusal(&fs);
@@ -273,7 +273,7 @@ fn an_unreadable_sector_is_damage_not_an_end() {
 }
 
 #[test]
-fn node_and_log_go_together() {
+fn a_log_with_a_missing_or_damaged_node_file_is_refused() {
     let (fs, _) = sound();
     let node = Path::new(DIR).join("NODE");
     let without = fs.kill();
@@ -293,7 +293,7 @@ fn node_and_log_go_together() {
 }
 
 #[test]
-fn a_missing_or_damaged_snapshot_is_named() {
+fn a_missing_or_damaged_snapshot_is_reported_with_its_path() {
     let (fs, _) = sound();
     let path = Path::new(DIR).join(snapshot::file_name(Position::new(20, 1)));
     let missing = fs.kill();
@@ -308,7 +308,7 @@ fn a_missing_or_damaged_snapshot_is_named() {
 }
 
 #[test]
-fn looking_changes_nothing() {
+fn offline_verify_and_dump_change_no_file() {
     let (fs, _) = sound();
     let image =
         |fs: &ModelFs| -> Vec<_> { fs.files().into_iter().map(|path| (fs.peek(&path), path)).collect() };
@@ -329,7 +329,7 @@ fn looking_changes_nothing() {
 
 /// A crash may leave a snapshot that the log does not refer to yet. It is listed if it is intact, and otherwise ignored.
 #[test]
-fn a_snapshot_that_the_log_does_not_name_is_no_part_of_it() {
+fn damage_in_an_unreferenced_snapshot_does_not_fail_verification() {
     let (fs, _) = sound();
     let stray = publish(&fs, Path::new(DIR), 90, 2).position;
     let path = Path::new(DIR).join(snapshot::file_name(stray));
@@ -344,7 +344,7 @@ fn a_snapshot_that_the_log_does_not_name_is_no_part_of_it() {
 }
 
 #[test]
-fn a_later_format_is_not_damage() {
+fn files_of_a_later_format_are_unsupported_and_not_damaged() {
     let (fs, _) = sound();
     fs.damage(&segment(2), |bytes| {
         bytes[8] = 2;
@@ -368,7 +368,7 @@ fn a_later_format_is_not_damage() {
 
 /// Case D22, for each file in turn. The lock, the boot counter and a spare are dispensable: they are created again.
 #[test]
-fn any_one_file_that_is_missing_is_named_or_was_not_needed() {
+fn each_missing_file_is_reported_as_damage_unless_it_is_dispensable() {
     let (fs, expected) = sound();
     let used: Vec<_> = frames(&fs).iter().map(|frame| segment(frame.0)).collect();
     for path in fs.files() {
@@ -387,7 +387,7 @@ fn any_one_file_that_is_missing_is_named_or_was_not_needed() {
 }
 
 #[test]
-fn empty_files_of_each_kind_are_refused_or_unborn() {
+fn each_emptied_file_is_reported_as_damage_unless_it_is_dispensable() {
     let (fs, expected) = sound();
     for path in fs.files() {
         let fs = fs.kill();

@@ -132,7 +132,7 @@ fn with_each_call_failing(fs: &ModelFs, read: impl Fn(Failing<ModelFs>)) {
 }
 
 #[test]
-fn a_failed_call_is_not_damage() {
+fn a_transient_read_error_is_not_reported_as_damage() {
     let dir = Path::new(DIR);
     let read = |fs: Failing<ModelFs>| -> Result<(), Box<dyn std::error::Error>> {
         let (_wal, recovered) = open(fs.clone(), dir, IDENTITY, options())?;
@@ -147,7 +147,7 @@ fn a_failed_call_is_not_damage() {
 }
 
 #[test]
-fn a_failed_call_does_not_shorten_a_salvaged_log() {
+fn a_transient_read_error_does_not_silently_shorten_a_salvaged_log() {
     let fs = used();
     assert!(fs.damage(&Path::new(DIR).join("NODE"), |bytes| {
         bytes[20] ^= 1;

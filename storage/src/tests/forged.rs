@@ -110,13 +110,13 @@ fn refused(segments: &[Forged], words: &str) {
 }
 
 #[test]
-fn what_is_forged_well_is_opened() {
+fn a_hand_built_valid_segment_opens() {
     let all = Forged::first().then(&state(1, Some(NodeId(1)))).entries(1..=3, 60).synced();
     assert_eq!(open_model(&directory(&[all])).unwrap().recovered.last, Position::new(3, 1));
 }
 
 #[test]
-fn segments_begin_with_open_and_lead_to_the_next() {
+fn a_misplaced_open_frame_or_a_seal_to_the_wrong_segment_is_refused() {
     let open = Record::Open(opening(Lsn(0), Position::ZERO));
     refused(&[Forged::first().then(&open)], "OPEN is the first frame of a segment");
     refused(&[Forged::first().then(&Record::Seal { next: SegmentId(3) })], "SEAL leads from segment 1 to 3");
@@ -127,7 +127,7 @@ fn segments_begin_with_open_and_lead_to_the_next() {
 }
 
 #[test]
-fn promises_concern_the_past_and_grow() {
+fn a_durable_lsn_that_decreases_or_points_ahead_is_refused() {
     let ahead = SegmentId(1).at(CAPACITY);
     refused(&[Forged::first().frame(&state(1, None), ahead)], "durable_lsn 1:8192 at");
     refused(&[Forged::first().then(&state(1, None)).synced().then(&state(2, None))], "durable_lsn 0:0 at");
@@ -137,7 +137,7 @@ fn promises_concern_the_past_and_grow() {
 }
 
 #[test]
-fn room_is_kept_for_synced_and_seal() {
+fn an_entry_in_the_space_reserved_for_synced_and_seal_is_refused() {
     let begun = Forged::first().then(&state(1, None));
     let room = (CAPACITY - begun.bytes.len() as u64 - record::RESERVE) as usize;
     let frame = crate::types::frame_len(0) as usize;
@@ -149,7 +149,7 @@ fn room_is_kept_for_synced_and_seal() {
 }
 
 #[test]
-fn an_open_says_what_the_log_before_it_says() {
+fn an_open_frame_that_contradicts_the_previous_segment_is_refused() {
     let sealed = || {
         Forged::first().then(&state(1, None)).entries(1..=2, 60).then(&Record::Seal { next: SegmentId(2) })
     };
@@ -169,7 +169,7 @@ fn an_open_says_what_the_log_before_it_says() {
 
 /// A segment is opened only after the SEAL before it was synced. Here only the OPEN shows that, and its durable_lsn is too low.
 #[test]
-fn a_segment_that_was_begun_convicts_the_one_before_it() {
+fn an_unsealed_segment_is_damage_if_the_next_segment_is_in_use() {
     let cut = || Forged::first().then(&state(1, None)).entries(1..=3, 60);
     let early = SegmentId(1).at(HEADER_LEN);
     let hard_state = HardState { term: Term(1), vote: None };
@@ -181,7 +181,7 @@ fn a_segment_that_was_begun_convicts_the_one_before_it() {
 /// The power may fail between the creation of the first spare and the first frame. Such a directory is created again, under its
 /// existing id.
 #[test]
-fn a_directory_with_a_spare_and_no_frame_is_as_good_as_new() {
+fn a_directory_with_a_spare_and_no_frame_is_created_again() {
     let salt =
         |fs: &ModelFs| Header::decode(&fs.peek(&segment(1)).unwrap()[..HEADER_LEN as usize]).unwrap().salt;
     let fs = directory(&[Forged::first(), Forged::new(2)]);
@@ -201,7 +201,7 @@ fn a_directory_with_a_spare_and_no_frame_is_as_good_as_new() {
 }
 
 #[test]
-fn a_log_has_no_gap_behind_its_snapshot() {
+fn a_gap_between_the_snapshot_and_the_log_is_refused() {
     let begins = |last, snapshot| {
         let open = Open {
             hard_state: HardState { term: Term(1), vote: None },
@@ -216,7 +216,7 @@ fn a_log_has_no_gap_behind_its_snapshot() {
 }
 
 #[test]
-fn terms_and_votes_do_not_go_back() {
+fn a_log_with_a_decreasing_term_or_a_changed_vote_is_refused() {
     let voted = || Forged::first().then(&state(2, Some(NodeId(1))));
     refused(&[voted().then(&state(1, None))], "term 1 after term 2");
     refused(&[voted().then(&state(2, Some(NodeId(2))))], "another vote in term 2");
@@ -225,7 +225,7 @@ fn terms_and_votes_do_not_go_back() {
 }
 
 #[test]
-fn entries_follow_one_another() {
+fn a_log_with_non_contiguous_entries_or_an_invalid_truncation_is_refused() {
     let three = || Forged::first().then(&state(1, None)).entries(1..=3, 60);
     refused(&[three().entries(5..=5, 60)], "entry");
     refused(&[three().entries(3..=3, 60)], "entry");
@@ -237,7 +237,7 @@ fn entries_follow_one_another() {
 }
 
 #[test]
-fn a_span_follows_the_entry_before_it_and_is_never_split() {
+fn a_log_with_a_misplaced_or_split_span_is_refused() {
     let span = |last, earlier| {
         let Entry { position, payload, payload_crc } = entry(last, 1, 60);
         let three = Forged::first().then(&state(1, None)).entries(1..=3, 60);
@@ -251,7 +251,7 @@ fn a_span_follows_the_entry_before_it_and_is_never_split() {
 }
 
 #[test]
-fn a_snapshot_stands_for_what_the_log_holds() {
+fn a_snapshot_record_that_contradicts_the_log_is_refused() {
     let three = || Forged::first().then(&state(2, None)).entries(1..=3, 60);
     refused(&[three().then(&mark(2, 2, false))], "where the log has term 1");
     refused(&[three().then(&mark(4, 1, false))], "which is not in the log");
@@ -269,7 +269,7 @@ fn a_snapshot_stands_for_what_the_log_holds() {
 
 /// A wrong offset table must not make one entry pass for another, nor another frame for an entry.
 #[test]
-fn a_sealed_segment_gives_nothing_under_another_number() {
+fn a_wrong_offset_in_a_sealed_segment_is_an_error_and_not_another_entry() {
     let begun = Forged::first();
     let voted = begun.end().offset();
     let forged = begun.then(&state(1, None));
@@ -298,7 +298,7 @@ fn header_refused(at: usize, value: &[u8], words: &str) {
 }
 
 #[test]
-fn a_sealed_segment_header_has_only_values_that_are_written() {
+fn a_segment_header_with_a_valid_checksum_and_invalid_fields_is_refused() {
     header_refused(0, b"OTHERMAP", "wrong magic");
     header_refused(48, &12u64.to_le_bytes(), "never written");
     header_refused(48, &((1u64 << 30) + 8).to_le_bytes(), "never written");
@@ -312,7 +312,7 @@ fn a_sealed_segment_header_has_only_values_that_are_written() {
 }
 
 #[test]
-fn a_sealed_node_file_of_another_kind_or_version_is_told_apart() {
+fn a_node_file_with_a_wrong_magic_is_damage_and_a_later_version_is_not() {
     let change = |at: usize, value: &[u8]| {
         let fs = directory(&[Forged::first()]);
         let path = Path::new(DIR).join(crate::node_file::NAME);
@@ -328,7 +328,7 @@ fn a_sealed_node_file_of_another_kind_or_version_is_told_apart() {
 }
 
 #[test]
-fn a_directory_without_node_in_which_there_is_more_than_a_beginning_is_in_use() {
+fn a_used_directory_without_its_node_file_is_damage_and_not_created_again() {
     let missing = |change: &dyn Fn(&ModelFs)| {
         let fs = directory(&[Forged::first()]);
         fs.delete(&Path::new(DIR).join(crate::node_file::NAME));
@@ -350,7 +350,7 @@ fn a_directory_without_node_in_which_there_is_more_than_a_beginning_is_in_use() 
 
 /// Frames with valid checksums and payloads that no version writes.
 #[test]
-fn a_payload_has_exactly_its_fields() {
+fn a_frame_payload_with_missing_extra_or_reserved_bytes_is_refused() {
     let frame = |kind, position, payload: &[u8]| {
         let frame = record::Frame { kind, earlier: 0, position, durable: Lsn(0), payload, payload_crc: 0 };
         frame
@@ -401,7 +401,7 @@ fn is_of_a_later_format(fs: &ModelFs) {
 }
 
 #[test]
-fn an_intact_frame_that_is_never_written_is_of_a_later_format() {
+fn an_intact_frame_with_unknown_fields_is_reported_as_a_later_format() {
     // A new kind; indexes spanned by a frame that is no entry; a reserved byte.
     for (field, value) in [(0, 8), (1, 1), (2, 1)] {
         for (at, has_witness) in [(0, true), (record::OPEN_LEN, true), (record::OPEN_LEN, false)] {
@@ -415,7 +415,7 @@ fn an_intact_frame_that_is_never_written_is_of_a_later_format() {
 }
 
 #[test]
-fn an_intact_header_that_is_never_written_is_of_a_later_format() {
+fn an_intact_header_with_unknown_fields_is_reported_as_a_later_format() {
     let changed = |path: &Path, at: usize, more: usize| {
         let fs = directory(&[Forged::first().then(&state(1, None)).synced()]);
         let mut bytes = fs.peek(path).unwrap();

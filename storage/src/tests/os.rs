@@ -8,7 +8,7 @@ use crate::fs::{Claim, File, LockError};
 use crate::os::OsFs;
 
 #[test]
-fn a_directory_is_made_with_all_above_it_and_may_be_there() {
+fn create_dir_all_creates_parents_and_accepts_an_existing_directory() {
     let temp = tempfile::tempdir().unwrap();
     let deep = temp.path().join("a/b/c");
     for _ in 0..2 {
@@ -22,7 +22,7 @@ fn a_directory_is_made_with_all_above_it_and_may_be_there() {
 /// Every data file begins as a temporary file, and the map's contents are private to its owner.
 #[cfg(unix)]
 #[test]
-fn files_of_data_are_read_by_their_owner_alone() {
+fn data_files_are_readable_only_by_their_owner() {
     use std::os::unix::fs::PermissionsExt;
     let dir = tempfile::tempdir().unwrap();
     let temp = OsFs.temp(dir.path()).unwrap();
@@ -33,7 +33,7 @@ fn files_of_data_are_read_by_their_owner_alone() {
 }
 
 #[test]
-fn no_directory_is_made_below_a_file() {
+fn creating_a_directory_below_a_file_fails() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::write(temp.path().join("file"), "").unwrap();
     let error = OsFs.create_dir_all(&temp.path().join("file/below")).unwrap_err();
@@ -43,7 +43,7 @@ fn no_directory_is_made_below_a_file() {
 /// The new name could not be made durable. /proc cannot sync its directories.
 #[cfg(target_os = "linux")]
 #[test]
-fn a_parent_that_cannot_be_synced_is_an_error() {
+fn creating_a_directory_fails_if_its_parent_cannot_be_synced() {
     let error = OsFs.create_dir_all(Path::new("/proc/self")).unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::InvalidInput);
 }
@@ -51,16 +51,16 @@ fn a_parent_that_cannot_be_synced_is_an_error() {
 /// As on ramfs, and on tmpfs without a limit: zero blocks do not mean a full disk.
 #[cfg(target_os = "linux")]
 #[test]
-fn space_that_nobody_counts_does_not_run_out() {
+fn a_file_system_without_block_counts_reports_unlimited_space() {
     assert_eq!(OsFs.available_space(Path::new("/proc")).unwrap(), u64::MAX);
 }
 
 /// A write beyond the limit, of a service's `LimitFSIZE` or a shell's, raises a signal that kills the application.
 #[cfg(unix)]
 #[test]
-fn a_limit_on_the_size_of_files_is_told_in_words() {
+fn a_write_beyond_the_file_size_limit_is_an_error_instead_of_a_signal() {
     const INSIDE: &str = "RAFTMAP_TEST_FILES_ARE_LIMITED";
-    let name = "tests::os::a_limit_on_the_size_of_files_is_told_in_words";
+    let name = "tests::os::a_write_beyond_the_file_size_limit_is_an_error_instead_of_a_signal";
     if std::env::var_os(INSIDE).is_none() {
         // 64 blocks of 512 or 1024 bytes, as the shell counts.
         let limited = std::process::Command::new("sh")
@@ -96,7 +96,7 @@ fn a_limit_on_the_size_of_files_is_told_in_words() {
 
 /// Such as `lost+found` in the root of a mounted file system, which must be neither opened nor measured.
 #[test]
-fn what_is_no_file_is_not_listed() {
+fn directories_and_sockets_are_not_listed_as_files() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::create_dir(temp.path().join("lost+found")).unwrap();
     let _socket = std::os::unix::net::UnixListener::bind(temp.path().join("socket")).unwrap();
@@ -117,7 +117,7 @@ fn a_full_disk_does_not_keep_a_directory_from_being_locked() {
 
 /// An operator may delete a lock file that looks stale, while the directory is still being written.
 #[test]
-fn a_directory_is_held_whatever_becomes_of_its_lock_file() {
+fn a_directory_stays_locked_after_its_lock_file_is_deleted() {
     let temp = tempfile::tempdir().unwrap();
     let held = OsFs.claim(temp.path(), Claim::Write).unwrap();
     std::fs::remove_file(temp.path().join("LOCK")).unwrap();
@@ -134,7 +134,7 @@ fn a_directory_is_held_whatever_becomes_of_its_lock_file() {
 
 /// As on a read-only mount: an inspection writes nothing.
 #[test]
-fn a_look_makes_no_lock_file_and_leaves_one_as_it_is() {
+fn a_read_only_claim_neither_creates_nor_changes_the_lock_file() {
     let temp = tempfile::tempdir().unwrap();
     drop(OsFs.claim(temp.path(), Claim::Look).unwrap());
     assert!(!temp.path().join("LOCK").exists());
@@ -144,21 +144,21 @@ fn a_look_makes_no_lock_file_and_leaves_one_as_it_is() {
 }
 
 #[test]
-fn a_lock_file_that_cannot_be_opened_is_an_error_and_no_holder() {
+fn an_unopenable_lock_file_is_an_io_error_and_not_a_held_lock() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::create_dir(temp.path().join("LOCK")).unwrap();
     assert!(matches!(OsFs.claim(temp.path(), Claim::Write), Err(LockError::Io(_))));
 }
 
 #[test]
-fn an_empty_file_is_an_empty_map() {
+fn an_empty_file_maps_to_an_empty_slice() {
     let temp = tempfile::tempdir().unwrap();
     assert!(OsFs.temp(temp.path()).unwrap().map().unwrap().is_empty());
 }
 
 /// An inspection must not proceed without a lock that an older release may hold.
 #[test]
-fn a_look_does_not_take_an_unreadable_lock_file_for_a_missing_one() {
+fn a_read_only_claim_fails_on_an_unreadable_lock_file() {
     let temp = tempfile::tempdir().unwrap();
     std::os::unix::fs::symlink("LOCK", temp.path().join("LOCK")).unwrap();
     let Err(LockError::Io(error)) = OsFs.claim(temp.path(), Claim::Look) else { panic!("no I/O error") };
@@ -179,7 +179,7 @@ fn a_directory_is_removed_only_if_it_is_empty() {
 
 /// Quarantined files count, so the free space is unknown without their list.
 #[test]
-fn a_quota_reports_a_quarantine_that_cannot_be_listed() {
+fn the_free_space_under_a_quota_is_an_error_if_the_quarantine_cannot_be_listed() {
     let temp = tempfile::tempdir().unwrap();
     std::fs::write(temp.path().join(crate::DAMAGED), "").unwrap();
     let error = crate::quota::Quota::new(OsFs, 100).available_space(temp.path()).unwrap_err();

@@ -52,7 +52,7 @@ fn a_thousand_restarts_with_a_vote_each_stay_within_a_few_segments() {
 }
 
 #[test]
-fn restarts_on_real_files() {
+fn a_log_on_real_files_keeps_its_entries_across_restarts() {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("some/where");
     let mut log = Log::open(&OsFs, &dir, options()).unwrap();
@@ -76,7 +76,7 @@ fn restarts_on_real_files() {
 }
 
 #[test]
-fn a_directory_is_held_once_and_the_holder_is_named() {
+fn a_second_open_of_a_directory_is_refused_with_the_pid_of_the_holder() {
     let temp = tempfile::tempdir().unwrap();
     let log = Log::open(&OsFs, temp.path(), options()).unwrap();
     let begin = std::time::Instant::now();
@@ -101,7 +101,7 @@ fn a_directory_is_held_once_and_the_holder_is_named() {
 
 /// `cp` and `tar` do not sync their output, and the log builds on it.
 #[test]
-fn a_copy_that_nobody_synced_outlasts_the_power_once_it_was_opened() {
+fn an_unsynced_copy_of_a_directory_survives_a_power_cut_once_it_was_opened() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, Some(1));
@@ -131,7 +131,7 @@ fn a_copy_that_nobody_synced_outlasts_the_power_once_it_was_opened() {
 
 /// After `mv data old`, another node starts at `data`. The first node still uses that path.
 #[test]
-fn a_directory_that_was_put_in_place_of_ours_is_left_alone() {
+fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -158,7 +158,7 @@ fn a_directory_that_was_put_in_place_of_ours_is_left_alone() {
 }
 
 #[test]
-fn a_chore_that_is_still_out_keeps_the_directory() {
+fn an_outstanding_chore_keeps_the_directory_locked() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     let chore = log.wal.next_chore().unwrap();
@@ -169,7 +169,7 @@ fn a_chore_that_is_still_out_keeps_the_directory() {
 }
 
 #[test]
-fn another_members_directory_is_refused_and_both_are_named() {
+fn another_members_directory_is_refused_with_both_identities_in_the_error() {
     let fs = ModelFs::new(1);
     drop(open_model(&fs).unwrap());
     for other in
@@ -207,7 +207,7 @@ fn with_unacknowledged_batch() -> (ModelFs, usize, Vec<u8>) {
 }
 
 #[test]
-fn a_torn_batch_is_cut_at_every_byte() {
+fn a_batch_torn_at_any_byte_is_truncated_by_recovery() {
     let (fs, begin, whole) = with_unacknowledged_batch();
     for behind in [0_u8, 0xA5] {
         for cut in begin..=whole.len() {
@@ -239,7 +239,7 @@ fn a_torn_batch_is_cut_at_every_byte() {
 }
 
 #[test]
-fn a_torn_batch_with_any_hole_keeps_what_was_acknowledged() {
+fn a_hole_in_an_unacknowledged_batch_loses_no_acknowledged_entry() {
     let (fs, begin, whole) = with_unacknowledged_batch();
     for hole in (begin..whole.len()).step_by(8) {
         for len in [8, 64, 256] {
@@ -255,7 +255,7 @@ fn a_torn_batch_with_any_hole_keeps_what_was_acknowledged() {
 }
 
 #[test]
-fn what_was_dropped_never_comes_back() {
+fn entries_dropped_from_a_torn_tail_never_reappear() {
     let (fs, begin, mut whole) = with_unacknowledged_batch();
     // Entry 5 is torn, and entry 6 after it is intact.
     let torn = begin + 56 + 80;
@@ -274,7 +274,7 @@ fn what_was_dropped_never_comes_back() {
 }
 
 #[test]
-fn a_making_that_was_interrupted_starts_over() {
+fn an_interrupted_creation_of_a_directory_starts_over() {
     let fs = ModelFs::new(1);
     fs.record_states();
     drop(open_model(&fs).unwrap());
@@ -289,7 +289,7 @@ fn a_making_that_was_interrupted_starts_over() {
 }
 
 #[test]
-fn unfinished_files_go_and_unknown_ones_stay() {
+fn recovery_deletes_its_temporary_files_and_keeps_unknown_files() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -309,7 +309,7 @@ fn unfinished_files_go_and_unknown_ones_stay() {
 }
 
 #[test]
-fn files_left_over_from_a_purge_are_not_a_gap() {
+fn segments_left_over_from_a_purge_are_not_taken_for_a_gap() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -338,7 +338,7 @@ fn files_left_over_from_a_purge_are_not_a_gap() {
 
 /// Some file systems need space even to unlink. That must not fail the open.
 #[test]
-fn what_recovery_cannot_unlink_goes_with_the_first_purge() {
+fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -359,7 +359,7 @@ fn what_recovery_cannot_unlink_goes_with_the_first_purge() {
 }
 
 #[test]
-fn an_unfinished_file_that_cannot_be_unlinked_is_no_reason_not_to_start() {
+fn a_temporary_file_whose_unlink_finds_no_space_does_not_fail_the_open() {
     let fs = ModelFs::new(1);
     drop(open_model(&fs).unwrap());
     let unfinished = Path::new(DIR).join(crate::temp_names::name(99));
@@ -372,7 +372,7 @@ fn an_unfinished_file_that_cannot_be_unlinked_is_no_reason_not_to_start() {
 }
 
 #[test]
-fn other_options_are_taken_up_with_the_next_segment() {
+fn new_size_options_apply_from_the_next_segment() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -389,7 +389,7 @@ fn other_options_are_taken_up_with_the_next_segment() {
 }
 
 #[test]
-fn a_fresh_directory_needs_its_space() {
+fn creating_a_log_on_a_full_disk_fails_until_there_is_space() {
     let fs = ModelFs::new(1);
     fs.set_quota(Some(5000));
     assert!(matches!(open_model(&fs), Err(OpenError::NoSpace { .. })));
@@ -415,7 +415,7 @@ fn a_full_disk_does_not_keep_a_log_from_opening() {
 
 /// The segments are larger than before, so unlinking the old spare does not free enough space.
 #[test]
-fn a_spare_that_made_way_for_nothing_takes_no_bytes() {
+fn a_stale_spare_unlinked_for_space_no_longer_counts_as_disk_usage() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -434,7 +434,7 @@ fn a_spare_that_made_way_for_nothing_takes_no_bytes() {
 
 /// A release that reads only format 1 must not open a log with entries that it does not know.
 #[test]
-fn the_first_kept_entry_is_announced_before_it_is_on_the_disk() {
+fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_written() {
     let version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
@@ -473,7 +473,7 @@ fn the_first_kept_entry_is_announced_before_it_is_on_the_disk() {
 
 /// The first snapshot of a new member comes before any entry.
 #[test]
-fn a_snapshot_with_a_roster_is_announced_before_it_has_its_name() {
+fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_published() {
     let version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
     let fs = ModelFs::new(1);
     let log = open_model(&fs).unwrap();

@@ -62,7 +62,7 @@ fn in_recycled_segment(fs: &ModelFs) -> Log<ModelFs> {
 }
 
 #[test]
-fn a_log_in_steady_state_creates_no_segment_and_has_no_more_files_than_before() {
+fn a_log_in_steady_state_recycles_segments_instead_of_creating_files() {
     let fs = ModelFs::new(1);
     let mut log = recycling(&fs, Path::new(DIR), 100);
     log.cycle();
@@ -76,7 +76,7 @@ fn a_log_in_steady_state_creates_no_segment_and_has_no_more_files_than_before() 
 }
 
 #[test]
-fn no_more_is_kept_than_was_allowed() {
+fn the_recycling_pool_respects_its_size_limit() {
     for allowed in 0..3 {
         let mut log = recycling(&ModelFs::new(1), Path::new(DIR), allowed);
         log.cycle();
@@ -88,7 +88,7 @@ fn no_more_is_kept_than_was_allowed() {
 }
 
 #[test]
-fn a_mapped_file_is_not_reused() {
+fn a_segment_that_is_still_mapped_is_not_recycled() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = recycling(&OsFs, dir.path(), 3);
     log.rotate(3);
@@ -104,7 +104,7 @@ fn a_mapped_file_is_not_reused() {
 }
 
 #[test]
-fn a_file_that_an_earlier_open_may_have_mapped_is_not_reused() {
+fn a_segment_that_an_earlier_open_may_have_mapped_is_not_recycled() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = recycling(&OsFs, dir.path(), 3);
     log.rotate(2);
@@ -117,7 +117,7 @@ fn a_file_that_an_earlier_open_may_have_mapped_is_not_reused() {
 }
 
 #[test]
-fn a_file_of_another_size_is_not_reused() {
+fn a_segment_of_another_size_is_not_recycled() {
     let mut log = recycling(&ModelFs::new(1), Path::new(DIR), 8);
     log.cycle();
     log.wal.allow(SEGMENT as u32);
@@ -126,7 +126,7 @@ fn a_file_of_another_size_is_not_reused() {
 }
 
 #[test]
-fn kept_files_make_way_when_space_is_short() {
+fn segments_kept_for_recycling_are_deleted_when_space_is_short() {
     let fs = ModelFs::new(1);
     let mut log = recycling(&fs, Path::new(DIR), 3);
     log.cycle();
@@ -145,7 +145,7 @@ fn kept_files_make_way_when_space_is_short() {
 
 /// The checksum is linear, so it is enough that the 32 bits of an id have independent effects on it.
 #[test]
-fn no_two_ids_give_a_frame_header_the_same_checksum() {
+fn no_two_segment_ids_give_a_frame_header_the_same_checksum() {
     let crc = |id| {
         let header = Header { disk: Default::default(), id: SegmentId(id), salt: 7, capacity: SEGMENT };
         ChecksumSeed::new(&header).header_crc(4096, &[1; 36])
@@ -159,7 +159,7 @@ fn no_two_ids_give_a_frame_header_the_same_checksum() {
 }
 
 #[test]
-fn a_recycled_file_keeps_its_salt_and_has_no_frames() {
+fn a_recycled_segment_keeps_its_salt_and_its_old_frames_do_not_verify() {
     let fs = ModelFs::new(1);
     let mut log = recycling(&fs, Path::new(DIR), 3);
     let old = Header::decode(&fs.peek(&segment(1)).unwrap()[..4096]).unwrap();
@@ -176,7 +176,7 @@ fn a_recycled_file_keeps_its_salt_and_has_no_frames() {
 }
 
 #[test]
-fn old_frames_are_no_tail_wherever_the_log_ends() {
+fn old_frames_in_a_recycled_segment_are_never_reported_as_a_torn_tail() {
     let (fs, dir) = (ModelFs::new(1), Path::new(DIR));
     let mut log = in_recycled_segment(&fs);
     let mut ends = Vec::new();
@@ -221,7 +221,7 @@ fn a_torn_tail_in_a_recycled_segment_is_reported() {
 }
 
 #[test]
-fn salvage_takes_no_old_frame() {
+fn salvage_ignores_the_old_frames_of_a_recycled_segment() {
     let fs = ModelFs::new(1);
     let mut log = in_recycled_segment(&fs);
     log.entries(2, 1, 100);
@@ -236,7 +236,7 @@ fn salvage_takes_no_old_frame() {
 }
 
 #[test]
-fn the_fuzz_target_has_a_recycled_log() {
+fn the_fuzz_target_for_recovery_covers_a_recycled_log() {
     assert!(crate::fuzz_targets::wal_open(&[4]) > 2 * 12288);
     for offset in (4096_u32..12288).step_by(200) {
         for segment in [4, 5] {
@@ -248,7 +248,7 @@ fn the_fuzz_target_has_a_recycled_log() {
 }
 
 #[test]
-fn a_kept_file_that_was_deleted_is_replaced() {
+fn recycling_continues_after_its_kept_files_were_deleted() {
     let dir = tempfile::tempdir().unwrap();
     let mut log = recycling(&OsFs, dir.path(), 8);
     log.cycle();

@@ -6,7 +6,7 @@ use super::*;
 use crate::fs::Mapped;
 
 #[test]
-fn entries_are_read_from_sealed_segments_the_newest_first() {
+fn an_overwritten_entry_is_read_from_the_newest_sealed_segment() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -28,7 +28,7 @@ fn entries_are_read_from_sealed_segments_the_newest_first() {
 }
 
 #[test]
-fn a_segment_does_not_give_what_it_does_not_hold_or_what_has_changed() {
+fn reading_an_absent_or_corrupted_entry_from_a_sealed_segment_is_an_error() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -84,7 +84,7 @@ impl Mapped for Worn {
 }
 
 #[test]
-fn entries_in_a_row_take_few_reads_and_a_bad_sector_costs_its_own() {
+fn consecutive_entries_are_read_ahead_and_a_bad_sector_fails_only_its_entry() {
     let fs = ModelFs::new(1);
     let options = Options { segment_bytes: 256 * 1024, payload_max: 100_000, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), options).unwrap();

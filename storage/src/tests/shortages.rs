@@ -80,7 +80,7 @@ fn new_log() -> (RefusingFs, Log<RefusingFs>) {
 }
 
 #[test]
-fn a_chore_that_meets_a_shortage_is_postponed_until_the_retry() {
+fn segment_maintenance_is_postponed_when_descriptors_or_memory_run_out() {
     for errno in [Errno::MFILE, Errno::NFILE, Errno::NOMEM] {
         let (fs, mut log) = new_log();
         fs.refuse("temp", errno);
@@ -98,7 +98,7 @@ fn a_chore_that_meets_a_shortage_is_postponed_until_the_retry() {
 
 /// The effect of such a sync is unknown.
 #[test]
-fn a_directory_sync_without_memory_fails_the_log() {
+fn a_directory_sync_that_fails_with_enomem_fails_the_log() {
     let (fs, mut log) = new_log();
     fs.refuse("sync_dir", Errno::NOMEM);
     assert!(matches!(log.wal.next_chore().unwrap().run(), Err(StoreError::Io { op: "sync", .. })));
@@ -127,7 +127,7 @@ fn a_purged_segment_that_cannot_be_kept_is_unlinked() {
 }
 
 #[test]
-fn an_upgrade_of_the_format_without_a_descriptor_is_left_to_the_next_open() {
+fn a_format_upgrade_that_finds_no_free_descriptor_is_done_at_the_next_open() {
     let format_version = |fs: &ModelFs| fs.peek(&Path::new(DIR).join("NODE")).unwrap()[8];
     let (fs, mut log) = new_log();
     fs.refuse("temp", Errno::MFILE);

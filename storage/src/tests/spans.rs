@@ -40,7 +40,7 @@ fn entries_of(log: &Log<ModelFs>) -> Vec<Entry> {
 }
 
 #[test]
-fn a_span_has_its_number_of_earlier_indexes_in_the_second_byte() {
+fn a_span_frame_stores_its_count_of_earlier_indexes_in_its_second_byte() {
     let header = Header { disk: crate::types::DiskId([1; 16]), id: SegmentId(1), salt: 2, capacity: 8192 };
     let span = Record::Entry { position: Position::new(300, 2), earlier: 255, payload: b"p", payload_crc: 9 };
     let mut bytes = Vec::new();
@@ -79,7 +79,7 @@ fn spans_survive_rotation_truncation_and_power_cuts_whole() {
 }
 
 #[test]
-fn the_first_span_keeps_earlier_releases_out_even_if_the_disk_was_full() {
+fn the_first_span_upgrades_the_directory_format_even_after_a_full_disk() {
     for is_full in [false, true] {
         let fs = ModelFs::new(1);
         let mut log = open_with_spans(&fs);

@@ -12,7 +12,7 @@ fn seal(log: &mut Log<ModelFs>) {
 }
 
 #[test]
-fn a_spare_is_expected_unless_the_disk_is_known_to_lack_the_space() {
+fn a_spare_segment_is_expected_unless_the_disk_is_known_to_lack_the_space() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -79,7 +79,7 @@ fn an_io_error_at_the_unlink_of_a_stale_spare_fails_the_log() {
 
 /// A spare of just over 6 MiB is synced after each MiB, or after 4 MiB if the writer waits, and once more at its end.
 #[test]
-fn a_spare_that_the_writer_waits_for_is_synced_less_often() {
+fn a_spare_segment_that_blocks_the_writer_is_filled_with_fewer_syncs() {
     for (count, waits, syncs) in [(1, false, 7), (60, true, 2)] {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();

@@ -10,7 +10,7 @@ use crate::{Chore, ChoreDone};
 fn is_send<T: Send>() {}
 
 #[test]
-fn the_log_and_its_chores_may_change_threads() {
+fn the_log_and_its_maintenance_jobs_are_send() {
     is_send::<Wal<OsFs>>();
     is_send::<Chore<OsFs>>();
     is_send::<ChoreDone<OsFs>>();
@@ -19,7 +19,7 @@ fn the_log_and_its_chores_may_change_threads() {
 }
 
 #[test]
-fn writing_goes_on_while_segments_are_made_and_unlinked() {
+fn writes_continue_while_another_thread_creates_and_unlinks_segments() {
     let temp = tempfile::tempdir().unwrap();
     let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
     let (chores, inbox) = mpsc::channel::<Chore<OsFs>>();

@@ -5,7 +5,7 @@ use crate::model::{Cut, Effect, Fault, Op};
 use crate::types::frame_len;
 
 #[test]
-fn what_was_synced_is_read_back() {
+fn synced_entries_and_hard_state_are_recovered() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     assert!(log.recovered.fresh);
@@ -28,7 +28,7 @@ fn what_was_synced_is_read_back() {
 }
 
 #[test]
-fn nothing_that_was_acknowledged_needs_the_cache() {
+fn acknowledged_entries_survive_every_power_cut() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -44,7 +44,7 @@ fn nothing_that_was_acknowledged_needs_the_cache() {
 }
 
 #[test]
-fn batches_that_wait_together_share_one_sync() {
+fn queued_batches_share_one_sync() {
     let fs = ModelFs::new(1);
     let mut log = Log::open(&fs, Path::new(DIR), Options { segment_bytes: 65536, ..options() }).unwrap();
     log.hard_state(1, None);
@@ -58,7 +58,7 @@ fn batches_that_wait_together_share_one_sync() {
 }
 
 #[test]
-fn a_batch_that_does_not_fit_is_durable_with_its_last_frame() {
+fn a_batch_split_across_segments_is_reported_durable_with_its_last_frame() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.chores();
@@ -74,7 +74,7 @@ fn a_batch_that_does_not_fit_is_durable_with_its_last_frame() {
 }
 
 #[test]
-fn one_write_takes_no_more_than_its_share() {
+fn one_write_is_limited_to_batch_bytes() {
     let fs = ModelFs::new(1);
     let mut log = Log::open(&fs, Path::new(DIR), Options { batch_bytes: 300, ..options() }).unwrap();
     log.hard_state(1, None);
@@ -85,7 +85,7 @@ fn one_write_takes_no_more_than_its_share() {
 }
 
 #[test]
-fn an_empty_batch_is_durable_with_those_before_it() {
+fn an_empty_batch_is_reported_durable_with_the_batches_before_it() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.push(Batch::default());
@@ -97,7 +97,7 @@ fn an_empty_batch_is_durable_with_those_before_it() {
 
 /// Also if the segment is full and there is no spare.
 #[test]
-fn an_empty_batch_asks_the_disk_and_takes_no_room() {
+fn an_empty_batch_syncs_the_disk_and_uses_no_space() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     let mut term = 0;
@@ -118,7 +118,7 @@ fn an_empty_batch_asks_the_disk_and_takes_no_room() {
 }
 
 #[test]
-fn without_a_spare_the_segment_is_filled_and_then_waits() {
+fn without_a_spare_the_log_fills_its_segment_and_then_waits() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -140,7 +140,7 @@ fn without_a_spare_the_segment_is_filled_and_then_waits() {
 
 /// The host would wait for a chore that never comes.
 #[test]
-fn a_write_that_found_no_room_does_not_wait_for_a_spare_that_came_meanwhile() {
+fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -154,7 +154,7 @@ fn a_write_that_found_no_room_does_not_wait_for_a_spare_that_came_meanwhile() {
 }
 
 #[test]
-fn a_snapshot_lets_whole_segments_go() {
+fn segments_covered_by_a_snapshot_are_purged() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -199,7 +199,7 @@ fn hard_states_alone_do_not_grow_the_directory() {
 }
 
 #[test]
-fn a_segment_goes_only_when_the_next_open_is_durable() {
+fn a_segment_is_purged_only_after_the_open_frame_of_the_next_is_durable() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.chores();
@@ -238,7 +238,7 @@ fn an_installed_snapshot_empties_the_log() {
 }
 
 #[test]
-fn a_reset_may_go_back_to_where_the_log_differed() {
+fn an_installed_snapshot_may_reset_the_log_to_a_lower_index() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(4, None);
@@ -252,7 +252,7 @@ fn a_reset_may_go_back_to_where_the_log_differed() {
 }
 
 #[test]
-fn a_batch_that_does_not_follow_is_refused_whole() {
+fn an_out_of_order_batch_is_refused_entirely() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(2, Some(1));
@@ -294,7 +294,7 @@ fn a_batch_that_does_not_follow_is_refused_whole() {
 }
 
 #[test]
-fn the_first_failed_write_or_sync_is_final() {
+fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
     for (on, effect) in [
         (Op::SyncData, Effect::SyncDropped),
         (Op::SyncData, Effect::SyncKept),
@@ -317,7 +317,7 @@ fn the_first_failed_write_or_sync_is_final() {
 }
 
 #[test]
-fn a_failed_chore_fails_the_log() {
+fn an_io_error_in_segment_maintenance_fails_the_log() {
     for (on, effect) in
         [(Op::SyncDir, Effect::Eio), (Op::SyncDir, Effect::Enospc), (Op::Persist, Effect::Eio)]
     {
@@ -333,7 +333,7 @@ fn a_failed_chore_fails_the_log() {
 }
 
 #[test]
-fn want_of_space_is_told_and_passes() {
+fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.chores();
@@ -371,7 +371,7 @@ fn want_of_space_is_told_and_passes() {
 
 /// The active segment is sealed early, with more of it unused than is reserved for votes.
 #[test]
-fn what_a_nearly_full_disk_promises_fits_and_leaves_room_for_a_vote() {
+fn the_space_reported_on_a_nearly_full_disk_fits_and_leaves_room_for_a_vote() {
     let options = Options { segment_bytes: 65_536, payload_max: 32_768, ..options() };
     for (length, snapshots) in [(100, true), (1_000, true), (9_000, false), (21_000, false)] {
         let fs = ModelFs::new(1);
@@ -396,7 +396,7 @@ fn what_a_nearly_full_disk_promises_fits_and_leaves_room_for_a_vote() {
 }
 
 #[test]
-fn space_that_ends_in_the_middle_of_a_spare_does_not_fail_the_log() {
+fn running_out_of_space_while_creating_a_spare_does_not_fail_the_log() {
     // While the spare is filled, and at its rename: a lack of space changes nothing in either case.
     for (op, after) in [(Op::WriteAt, 1), (Op::Persist, 0)] {
         let fs = ModelFs::new(1);
@@ -415,7 +415,7 @@ fn space_that_ends_in_the_middle_of_a_spare_does_not_fail_the_log() {
 }
 
 #[test]
-fn a_quiet_log_makes_its_witness_durable_once() {
+fn an_idle_log_syncs_its_last_synced_marker_once() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -429,7 +429,7 @@ fn a_quiet_log_makes_its_witness_durable_once() {
 }
 
 #[test]
-fn the_witness_stands_in_the_file_before_anybody_hears() {
+fn the_synced_marker_is_written_before_a_batch_is_reported_durable() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.chores();
@@ -447,7 +447,7 @@ fn the_witness_stands_in_the_file_before_anybody_hears() {
 }
 
 #[test]
-fn segments_are_a_quarter_of_the_bound_and_hold_the_largest_entry() {
+fn the_segment_size_is_a_quarter_of_the_log_bound_and_fits_the_largest_entry() {
     let check = |bound, payload_max, bytes| assert_eq!(crate::segment_bytes(bound, payload_max), bytes);
     check(Some(1000), 1024, 64 << 10);
     check(Some(1 << 20), 1024, 256 << 10);
@@ -471,7 +471,7 @@ fn segments_are_a_quarter_of_the_bound_and_hold_the_largest_entry() {
 }
 
 #[test]
-fn larger_entries_than_before_are_taken_once_they_are_allowed() {
+fn larger_entries_are_accepted_after_the_payload_limit_is_raised() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -505,7 +505,7 @@ fn the_largest_entry_fits_into_the_smallest_segment() {
 
 /// The log tries again to create a spare as soon as old segments are unlinked.
 #[test]
-fn a_purge_makes_room_to_try_again() {
+fn a_purge_on_a_full_disk_triggers_a_new_attempt_to_create_a_spare() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
@@ -542,7 +542,7 @@ fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
 
 /// Some file systems need space even to unlink.
 #[test]
-fn a_purge_without_space_waits_and_is_done_later() {
+fn a_purge_whose_unlink_finds_no_space_is_retried_later() {
     let fs = ModelFs::new(1);
     let mut log = with_a_purge_due(&fs);
     fs.fail(Fault { on: Some(Op::Remove), after: 1, effect: Effect::Enospc, lasting: false });
@@ -558,7 +558,7 @@ fn a_purge_without_space_waits_and_is_done_later() {
 }
 
 #[test]
-fn a_file_to_be_removed_may_be_gone_and_may_not_refuse() {
+fn a_purge_tolerates_a_missing_segment_but_fails_on_an_io_error() {
     for (effect, fails) in [(None, false), (Some(Effect::Eio), true)] {
         let fs = ModelFs::new(1);
         let mut log = with_a_purge_due(&fs);

@@ -11,7 +11,7 @@ fn files(fs: &ModelFs) -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn a_crash_loop_leaves_the_log_as_it_is() {
+fn repeated_crashes_without_writes_leave_the_log_files_unchanged() {
     let mut world = World::new(21, false);
     world.run(&[Append(6, 500), Sync, Snapshot(2), Sync, Append(3, 100), Sync, Append(2, 100)]).unwrap();
     for crash in [ModelFs::kill, |fs: &ModelFs| fs.cut(Cut::Some(4)), |fs: &ModelFs| fs.cut(Cut::LoseAll)] {

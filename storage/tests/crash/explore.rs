@@ -114,27 +114,27 @@ fn explore(name: &'static str, script: &[Act]) {
 }
 
 #[test]
-fn making_the_directory() {
-    explore("making_the_directory", &[Append(1, 20), Sync]);
+fn a_crash_while_creating_the_directory_is_recoverable() {
+    explore("a_crash_while_creating_the_directory_is_recoverable", &[Append(1, 20), Sync]);
 }
 
 #[test]
-fn appends_and_votes() {
+fn crashes_during_appends_and_votes_lose_no_acknowledged_state() {
     explore(
-        "appends_and_votes",
+        "crashes_during_appends_and_votes_lose_no_acknowledged_state",
         &[Append(3, 300), Sync, Vote, Sync, Append(1, 8), Vote, Append(2, 500), SyncOnce, Sync],
     );
 }
 
 #[test]
-fn truncations() {
+fn crashes_during_truncations_lose_no_acknowledged_state() {
     let script =
         [Append(5, 100), Sync, Overwrite(3), Sync, Truncate(1), Sync, Append(2, 30), Overwrite(1), Sync];
-    explore("truncations", &script);
+    explore("crashes_during_truncations_lose_no_acknowledged_state", &script);
 }
 
 #[test]
-fn rotations() {
+fn crashes_during_segment_rotations_lose_no_acknowledged_state() {
     let script = [
         Append(6, 600),
         Sync,
@@ -147,11 +147,11 @@ fn rotations() {
         Append(1, 8),
         Sync,
     ];
-    explore("rotations", &script);
+    explore("crashes_during_segment_rotations_lose_no_acknowledged_state", &script);
 }
 
 #[test]
-fn snapshots_and_purges() {
+fn crashes_during_snapshots_and_purges_lose_no_acknowledged_state() {
     let script = [
         Append(6, 500),
         Sync,
@@ -170,12 +170,12 @@ fn snapshots_and_purges() {
         Idle,
         Chores,
     ];
-    explore("snapshots_and_purges", &script);
+    explore("crashes_during_snapshots_and_purges_lose_no_acknowledged_state", &script);
 }
 
 /// The only remaining segment has nothing but an unsynced OPEN.
 #[test]
-fn purges_right_behind_a_snapshot() {
+fn crashes_during_a_purge_right_after_a_snapshot_lose_no_acknowledged_state() {
     let script = [
         Append(3, 300),
         Sync,
@@ -190,12 +190,12 @@ fn purges_right_behind_a_snapshot() {
         Vote,
         Sync,
     ];
-    explore("purges_right_behind_a_snapshot", &script);
+    explore("crashes_during_a_purge_right_after_a_snapshot_lose_no_acknowledged_state", &script);
 }
 
 /// The power cut undoes some of the unlinks. The remaining segments are not a gap in the log.
 #[test]
-fn purges_of_several_segments() {
+fn crashes_during_a_purge_of_several_segments_leave_no_gap() {
     let script = [
         Append(4, 600),
         Append(4, 600),
@@ -209,12 +209,12 @@ fn purges_of_several_segments() {
         Append(1, 8),
         Sync,
     ];
-    explore("purges_of_several_segments", &script);
+    explore("crashes_during_a_purge_of_several_segments_leave_no_gap", &script);
 }
 
 /// A truncation is checked against the snapshot that was current at that point, not against a later one.
 #[test]
-fn snapshots_above_a_truncation() {
+fn crashes_around_a_snapshot_above_a_truncation_lose_no_acknowledged_state() {
     let script = [
         Append(4, 50),
         Sync,
@@ -228,12 +228,12 @@ fn snapshots_above_a_truncation() {
         Sync,
         Reopen,
     ];
-    explore("snapshots_above_a_truncation", &script);
+    explore("crashes_around_a_snapshot_above_a_truncation_lose_no_acknowledged_state", &script);
 }
 
 /// Spares are made and segments unlinked while batches are written and synced.
 #[test]
-fn chores_on_another_thread() {
+fn crashes_during_concurrent_segment_maintenance_lose_no_acknowledged_state() {
     let script = [
         TakeChore,
         Append(3, 600),
@@ -258,11 +258,11 @@ fn chores_on_another_thread() {
         Append(4, 600),
         Sync,
     ];
-    explore("chores_on_another_thread", &script);
+    explore("crashes_during_concurrent_segment_maintenance_lose_no_acknowledged_state", &script);
 }
 
 #[test]
-fn installed_snapshots() {
+fn crashes_during_snapshot_installs_lose_no_acknowledged_state() {
     let script = [
         Append(4, 500),
         Sync,
@@ -279,19 +279,19 @@ fn installed_snapshots() {
         Append(1, 8),
         Sync,
     ];
-    explore("installed_snapshots", &script);
+    explore("crashes_during_snapshot_installs_lose_no_acknowledged_state", &script);
 }
 
 #[test]
-fn reopening() {
+fn crashes_during_reopening_lose_no_acknowledged_state() {
     explore(
-        "reopening",
+        "crashes_during_reopening_lose_no_acknowledged_state",
         &[Append(2, 100), Sync, Reopen, Append(2, 100), Sync, Idle, Reopen, Reopen, Vote, Sync, Reopen],
     );
 }
 
 #[test]
-fn kills_with_work_in_flight() {
+fn repeated_kills_with_unsynced_writes_lose_no_acknowledged_state() {
     let script = [
         Append(2, 400),
         Sync,
@@ -311,11 +311,11 @@ fn kills_with_work_in_flight() {
         Vote,
         Sync,
     ];
-    explore("kills_with_work_in_flight", &script);
+    explore("repeated_kills_with_unsynced_writes_lose_no_acknowledged_state", &script);
 }
 
 #[test]
-fn power_cuts_with_work_in_flight() {
+fn repeated_power_cuts_with_unsynced_writes_lose_no_acknowledged_state() {
     let script = [
         Append(2, 400),
         Sync,
@@ -338,5 +338,5 @@ fn power_cuts_with_work_in_flight() {
         Vote,
         Sync,
     ];
-    explore("power_cuts_with_work_in_flight", &script);
+    explore("repeated_power_cuts_with_unsynced_writes_lose_no_acknowledged_state", &script);
 }

@@ -108,28 +108,28 @@ fn check_every_call(effects: &[Effect]) {
 }
 
 #[test]
-fn every_call_answers_eio() {
+fn eio_at_any_call_loses_no_acknowledged_log_state() {
     check_every_call(&EFFECTS[..1]);
 }
 
 #[test]
-fn every_call_answers_enospc() {
+fn enospc_at_any_call_loses_no_acknowledged_log_state() {
     check_every_call(&EFFECTS[1..2]);
 }
 
 #[test]
-fn every_call_is_short() {
+fn a_short_read_or_write_at_any_call_loses_no_acknowledged_log_state() {
     check_every_call(&EFFECTS[2..3]);
 }
 
 #[test]
-fn every_sync_fails_in_each_way() {
+fn any_failed_sync_loses_no_acknowledged_log_state() {
     check_every_call(&EFFECTS[3..]);
 }
 
 /// The open fails at each of its calls in turn, and a second open finds everything.
 #[test]
-fn every_call_of_opening_fails() {
+fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
     let mut world = World::new(3, false);
     world
         .run(&[Append(6, 600), Sync, Snapshot(2), Sync, Chores, Append(5, 600), Sync, Append(1, 30)])
@@ -156,7 +156,7 @@ fn every_call_of_opening_fails() {
 
 /// Without space for spares the log reports that, and continues once there is space.
 #[test]
-fn space_may_run_out_and_come_back() {
+fn the_log_resumes_after_the_disk_fills_up_at_any_size() {
     for quota in (9_000..40_000).step_by(500) {
         let fs = ModelFs::new(1);
         fs.set_quota(Some(quota));

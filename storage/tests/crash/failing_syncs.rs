@@ -63,37 +63,53 @@ fn explore(name: &'static str, on: Op, effect: impl Fn(u64) -> Effect) {
 }
 
 #[test]
-fn file_syncs_that_drop_everything() {
-    explore("file_syncs_that_drop_everything", Op::SyncData, |_| Effect::SyncDropped);
+fn a_failed_file_sync_that_drops_all_writes_loses_no_acknowledged_state() {
+    explore("a_failed_file_sync_that_drops_all_writes_loses_no_acknowledged_state", Op::SyncData, |_| {
+        Effect::SyncDropped
+    });
 }
 
 #[test]
-fn file_syncs_that_drop_some() {
+fn a_failed_file_sync_that_drops_some_writes_loses_no_acknowledged_state() {
     for seed in 0..sample(3, 40) {
-        explore("file_syncs_that_drop_some", Op::SyncData, |nth| Effect::SyncDroppedSome(seed * 1000 + nth));
+        explore(
+            "a_failed_file_sync_that_drops_some_writes_loses_no_acknowledged_state",
+            Op::SyncData,
+            |nth| Effect::SyncDroppedSome(seed * 1000 + nth),
+        );
     }
 }
 
 #[test]
-fn file_syncs_that_fail_with_everything_on_disk() {
-    explore("file_syncs_that_fail_with_everything_on_disk", Op::SyncData, |_| Effect::SyncKept);
+fn a_failed_file_sync_that_kept_all_writes_loses_no_acknowledged_state() {
+    explore("a_failed_file_sync_that_kept_all_writes_loses_no_acknowledged_state", Op::SyncData, |_| {
+        Effect::SyncKept
+    });
 }
 
 #[test]
-fn directory_syncs_that_drop_everything() {
-    explore("directory_syncs_that_drop_everything", Op::SyncDir, |_| Effect::SyncDropped);
+fn a_failed_directory_sync_that_drops_all_renames_loses_no_acknowledged_state() {
+    explore(
+        "a_failed_directory_sync_that_drops_all_renames_loses_no_acknowledged_state",
+        Op::SyncDir,
+        |_| Effect::SyncDropped,
+    );
 }
 
 #[test]
-fn directory_syncs_that_drop_some() {
+fn a_failed_directory_sync_that_drops_some_renames_loses_no_acknowledged_state() {
     for seed in 0..sample(3, 40) {
-        explore("directory_syncs_that_drop_some", Op::SyncDir, |nth| {
-            Effect::SyncDroppedSome(seed * 1000 + nth)
-        });
+        explore(
+            "a_failed_directory_sync_that_drops_some_renames_loses_no_acknowledged_state",
+            Op::SyncDir,
+            |nth| Effect::SyncDroppedSome(seed * 1000 + nth),
+        );
     }
 }
 
 #[test]
-fn directory_syncs_that_fail_with_everything_on_disk() {
-    explore("directory_syncs_that_fail_with_everything_on_disk", Op::SyncDir, |_| Effect::SyncKept);
+fn a_failed_directory_sync_that_kept_all_renames_loses_no_acknowledged_state() {
+    explore("a_failed_directory_sync_that_kept_all_renames_loses_no_acknowledged_state", Op::SyncDir, |_| {
+        Effect::SyncKept
+    });
 }

@@ -46,13 +46,13 @@ fn flip_all(small: &Small) -> Tally {
 }
 
 #[test]
-fn after_a_clean_stop() {
+fn a_bit_flipped_after_a_clean_stop_is_refused_or_harmless() {
     let tally = flip_all(&Small::cleanly_stopped(11));
     assert!(tally.refused > 500 && tally.same > 50 && tally.lost_unacknowledged == 0, "{tally:?}");
 }
 
 #[test]
-fn after_a_kill_with_work_in_flight() {
+fn a_bit_flipped_after_a_kill_never_silently_loses_acknowledged_state() {
     let mut world = World::new(12, false);
     world.run(SCRIPT).unwrap();
     world.run(&[Append(2, 200), SyncOnce, Append(1, 100)]).unwrap();
@@ -63,7 +63,7 @@ fn after_a_kill_with_work_in_flight() {
 
 /// Frames that were never acknowledged may be lost or kept.
 #[test]
-fn after_a_power_cut_that_kept_the_write_and_lost_the_sync() {
+fn a_bit_flipped_in_an_unsynced_tail_loses_only_unacknowledged_state() {
     let mut world = World::new(13, true);
     world.run(&[Append(3, 100), Sync, Idle, Append(3, 100), Sync]).unwrap();
     let (_, _, moments) = world.finish();

@@ -50,7 +50,7 @@ fn front_and_back() -> (ModelFs, usize) {
 }
 
 #[test]
-fn what_was_cut_off_does_not_come_back() {
+fn a_truncated_frame_does_not_reappear_after_a_failed_sync_during_recovery() {
     let (written, front) = front_and_back();
     let mut cut_off = 0;
     for torn in written.cuts(sample(60, 1 << 12), 1) {

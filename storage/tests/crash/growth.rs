@@ -50,7 +50,7 @@ fn a_large_entry_gets_a_segment_that_holds_it() {
 }
 
 #[test]
-fn a_run_with_few_writes_creates_no_spare_and_deletes_a_stale_one() {
+fn a_log_with_few_writes_creates_no_spare_segment_and_deletes_a_stale_spare() {
     let mut world = World::with(ModelFs::new(3), OPTIONS, false).unwrap();
     world.run(&[Chores]).unwrap();
     assert_eq!(sizes(&world), [32, 32]);
@@ -62,7 +62,7 @@ fn a_run_with_few_writes_creates_no_spare_and_deletes_a_stale_one() {
 }
 
 #[test]
-fn a_spare_leaves_most_of_a_short_disk_and_a_rotation_does_not_wait_for_space() {
+fn a_spare_stays_small_on_a_nearly_full_disk_and_a_forced_rotation_reports_no_space() {
     let mut world = world(4, false);
     world.fs.set_quota(Some(world.fs.used() + (20 << 10)));
     world.run(&[Append(1, 600), Sync, Chores]).unwrap();
@@ -76,19 +76,19 @@ fn a_spare_leaves_most_of_a_short_disk_and_a_rotation_does_not_wait_for_space() 
 }
 
 #[test]
-fn crashes_while_segments_grow_and_shrink() {
+fn crashes_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
     let mut world = world(5, true);
     world.run(&script()).unwrap();
     assert_eq!(sizes(&world)[0], 8);
     let (_, _, moments) = world.finish();
-    let mut explorer = Explorer::new("crashes_while_segments_grow_and_shrink");
+    let mut explorer = Explorer::new("crashes_while_segments_grow_and_shrink_lose_no_acknowledged_state");
     moments.iter().for_each(|moment| explorer.crash(moment));
     println!("{} moments, {} opens", moments.len(), explorer.opened);
 }
 
 #[test]
-fn calls_fail_while_segments_grow_and_shrink() {
-    let mut explorer = Explorer::new("calls_fail_while_segments_grow_and_shrink");
+fn io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
+    let mut explorer = Explorer::new("io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state");
     let every = crate::sample(3, 1) as usize;
     for (first, effect) in (0..).zip([Effect::Eio, Effect::Enospc, Effect::SyncDroppedSome(3)]) {
         for nth in (first % every as u64..).step_by(every) {

@@ -44,8 +44,8 @@ fn go_on(world: &mut World, nth: u64) {
 }
 
 #[test]
-fn a_write_without_room_is_made_again_and_may_be_cut_short_by_any_crash() {
-    let mut explorer = Explorer::new("a_write_without_room_is_made_again");
+fn a_write_that_hit_enospc_is_retried_and_survives_any_crash() {
+    let mut explorer = Explorer::new("a_write_that_hit_enospc_is_retried");
     let worlds = (0..).map_while(|nth| Some((nth, full(nth, false)?)));
     let struck = worlds.map(|(nth, mut world)| {
         go_on(&mut world, nth);
@@ -58,7 +58,7 @@ fn a_write_without_room_is_made_again_and_may_be_cut_short_by_any_crash() {
 }
 
 #[test]
-fn a_disk_that_stays_full_loses_nothing_and_is_written_to_when_it_is_not() {
+fn a_lasting_full_disk_loses_nothing_and_writes_resume_when_it_has_space() {
     for nth in 0.. {
         let Some(mut world) = full(nth, true) else { break };
         let check = |world: &World, when: &str| {

@@ -120,7 +120,7 @@ fn run(seed: u64) -> Result<(), String> {
 }
 
 #[test]
-fn random_steps_faults_and_crashes() {
+fn random_operations_faults_and_crashes_lose_no_acknowledged_state() {
     let wanted =
         std::env::var("RAFTMAP_SEED").ok().map(|seed| seed.parse().expect("RAFTMAP_SEED is a number"));
     let seeds = match wanted {
@@ -130,7 +130,7 @@ fn random_steps_faults_and_crashes() {
     let mut recycled = 0;
     marks::take(|_| ());
     for seed in seeds {
-        let replay = "cargo test -p raftmap-storage --test crash random_steps_faults_and_crashes";
+        let replay = "cargo test -p raftmap-storage --test crash random_operations_faults_and_crashes_lose_no_acknowledged_state";
         run(seed).unwrap_or_else(|error| panic!("{error}\nRAFTMAP_SEED={seed} {replay}"));
         marks::take(|mark| recycled += u64::from(mark == "a purged segment was recycled"));
     }

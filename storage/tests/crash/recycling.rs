@@ -49,21 +49,21 @@ fn has_recycled(disk: &ModelFs, prefix: &str) -> bool {
 }
 
 #[test]
-fn crashes_while_segments_are_recycled() {
+fn crashes_while_segments_are_recycled_lose_no_acknowledged_state() {
     let mut world = world(31, true);
     world.run(&script()).unwrap();
     assert!(recycled(&mut world) >= 4, "{} segments", recycled(&mut world));
     let (_, _, moments) = world.finish();
     let count = |prefix| moments.iter().filter(|moment| has_recycled(&moment.disk, prefix)).count();
     assert!(count("tmp-") >= 8 && count("seg-") >= 8, "no crash inside a recycling");
-    let mut explorer = Explorer::new("crashes_while_segments_are_recycled");
+    let mut explorer = Explorer::new("crashes_while_segments_are_recycled_lose_no_acknowledged_state");
     moments.iter().for_each(|moment| explorer.crash(moment));
     println!("{} moments, {} inside a recycling, {} opens", moments.len(), count("tmp-"), explorer.opened);
 }
 
 #[test]
-fn calls_fail_while_segments_are_recycled() {
-    let mut explorer = Explorer::new("calls_fail_while_segments_are_recycled");
+fn io_errors_while_segments_are_recycled_lose_no_acknowledged_state() {
+    let mut explorer = Explorer::new("io_errors_while_segments_are_recycled_lose_no_acknowledged_state");
     for effect in [Effect::Eio, Effect::Enospc, Effect::SyncDroppedSome(3)] {
         for nth in 0.. {
             let mut world = world(32, false);
@@ -92,7 +92,7 @@ fn calls_fail_while_segments_are_recycled() {
 
 /// A lost write shows the frames of the file's earlier use, where a new file would show zeros.
 #[test]
-fn damage_in_a_recycled_segment_is_not_taken_for_the_end() {
+fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
     let mut world = world(33, false);
     world.run(&ROUND.repeat(4)).unwrap();
     let earlier = world.fs.kill();

@@ -55,14 +55,14 @@ fn refused(small: &Small, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &str) 
 }
 
 #[test]
-fn a_sector_that_was_never_written() {
+fn a_zeroed_sector_is_refused_or_harmless() {
     let small = Small::cleanly_stopped(14);
     assert!(refused(&small, |_, _| vec![vec![0; SECTOR]], "a lost write") > 10);
 }
 
 /// The sector has its content of an earlier sync: complete, valid frames.
 #[test]
-fn a_sector_that_was_not_written_again() {
+fn a_sector_with_its_older_content_is_refused_or_harmless() {
     const SEED: u64 = 17;
     let earlier: Vec<_> = (0..SCRIPT.len()).map(|steps| Small::stopped_after(SEED, steps).files()).collect();
     let versions = |path: &Path, sector: usize| {
@@ -79,7 +79,7 @@ fn a_sector_that_was_not_written_again() {
 }
 
 #[test]
-fn a_sector_that_was_written_elsewhere() {
+fn a_misdirected_sector_is_refused_or_harmless() {
     let small = Small::cleanly_stopped(15);
     let files = small.files();
     let sectors: Vec<&[u8]> = files.iter().flat_map(|(_, bytes)| bytes.chunks(SECTOR)).collect();
@@ -92,7 +92,7 @@ fn a_sector_that_was_written_elsewhere() {
 
 /// As the previous test, by whole frames: each is copied over each other frame of its file.
 #[test]
-fn a_frame_that_stands_elsewhere() {
+fn a_frame_copied_over_another_frame_is_refused() {
     let small = Small::cleanly_stopped(16);
     let mut moved = 0;
     for (path, bytes) in small.files().iter().filter(|(path, _)| path.ends_with("seg-0000000000000001.wal")) {

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_members_write_can_be_read() {
+    fn a_stored_address_decodes_even_with_port_zero() {
         let read = |text| Address::deserialize(BorrowedStrDeserializer::<Error>::new(text));
         assert_eq!(read("a:1"), Ok(Address("a:1".into())));
         for listens in ["127.0.0.1:0", "[::]:0", "0.0.0.0:7001"] {
@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_is_a_host_and_a_port() {
+    fn an_address_parses_only_with_a_valid_host_and_port() {
         let check = |text: &str, expected: Result<(), AddressError>| {
             let read = text.parse::<Address>();
             assert_eq!(read.as_ref().map(|_| ()).map_err(|error| *error), expected, "{text}");

@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_are_fixed_for_ever() {
+    fn configuration_encoding_matches_the_golden_bytes() {
         let check = |configuration: &Configuration, golden: &[&[u8]]| {
             let bytes = configuration.encode().unwrap();
             assert_eq!(bytes, golden.concat());
@@ -295,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn every_cut_and_every_addition_is_refused() {
+    fn a_truncated_or_extended_configuration_is_refused() {
         let bytes = full().encode().unwrap();
         for length in 0..bytes.len() {
             assert_eq!(
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_changed_byte_is_refused_or_another_configuration() {
+    fn a_flipped_bit_is_refused_or_decodes_to_a_different_configuration() {
         let bytes = full().encode().unwrap();
         for (at, bit) in (0..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut changed = bytes.to_vec();
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_may_write_is_refused_at_both_ends() {
+    fn an_invalid_configuration_is_refused_by_encoder_and_decoder() {
         let check = |change: fn(&mut Configuration), expected| {
             let mut configuration = full();
             change(&mut configuration);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn the_largest_configuration_fits() {
+    fn the_largest_configuration_fits_the_size_limit() {
         let address = format!("{}:65535", "a".repeat(249));
         let mut configuration = one();
         configuration.members =

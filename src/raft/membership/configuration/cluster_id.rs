@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_is_read_back_from_its_text_and_nothing_else_is_one() {
+    fn a_cluster_id_round_trips_through_text_and_malformed_text_is_refused() {
         let id = ClusterUuid(std::array::from_fn(|at| at as u8));
         assert_eq!(id.to_string(), "000102030405060708090a0b0c0d0e0f");
         assert_eq!(id.to_string().to_uppercase().parse(), Ok(id));
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn an_origin_holds_the_id_and_the_id_of_the_parent() {
+    fn an_origin_holds_the_cluster_id_and_the_parent_cluster_id() {
         let (id, parent) = (ClusterUuid([1; 16]), ClusterUuid([2; 16]));
         let first = Configuration::first(&[].into());
         let read = |era, origin| {

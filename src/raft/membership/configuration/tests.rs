@@ -27,7 +27,7 @@ fn configuration(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Configurati
 }
 
 #[test]
-fn a_value_is_reached_by_a_majority_of_each_list() {
+fn the_quorum_value_needs_a_majority_of_old_and_of_new_voters() {
     let check = |voters: &[u8], outgoing: &[u8], expected| {
         let reached = configuration(voters, outgoing, &[9]).reached(|incarnation| incarnation.id.0 * 10);
         assert_eq!(reached, expected, "{voters:?} beside {outgoing:?}");
@@ -40,7 +40,7 @@ fn a_value_is_reached_by_a_majority_of_each_list() {
 }
 
 #[test]
-fn a_vote_is_won_in_each_list_and_lost_in_one() {
+fn a_joint_election_is_won_by_both_majorities_and_lost_by_either() {
     let check = |outgoing: &[u8], yes: &[u64], no: &[u64], expected| {
         let vote_of = |incarnation: Incarnation| match incarnation.id.0 {
             id if yes.contains(&id) => Some(true),
@@ -62,7 +62,7 @@ fn a_vote_is_won_in_each_list_and_lost_in_one() {
 }
 
 #[test]
-fn a_seat_is_a_node_on_one_disk() {
+fn membership_requires_both_the_node_id_and_the_disk_id_to_match() {
     let joint = configuration(&[1, 2], &[2, 3], &[4]);
     let check = |id, number, named, votes| {
         let incarnation = Incarnation { id: NodeId(id), disk: disk(number) };
@@ -86,7 +86,7 @@ fn a_seat_is_a_node_on_one_disk() {
 }
 
 #[test]
-fn voters_change_in_two_steps() {
+fn voters_may_change_only_through_a_joint_configuration() {
     let check = |before: &Configuration, after: &Configuration, expected| {
         assert_eq!(after.may_follow(before), expected, "{after:?}")
     };
@@ -115,7 +115,7 @@ fn voters_change_in_two_steps() {
 }
 
 #[test]
-fn a_node_changes_its_disk_by_leaving_first() {
+fn a_member_must_be_removed_before_its_disk_id_changes() {
     let plain = configuration(&[1, 2, 3], &[], &[4]);
     for id in [3, 4] {
         let mut other = plain.clone();
@@ -125,7 +125,7 @@ fn a_node_changes_its_disk_by_leaving_first() {
 }
 
 #[test]
-fn the_first_configuration_gets_disks_and_an_origin_once() {
+fn the_origin_is_set_once_and_the_cluster_version_never_decreases() {
     let first = Configuration::first(&[NodeId(1), NodeId(2)].into());
     let named = configuration(&[1, 2], &[], &[]);
     assert_eq!(named.may_follow(&first), Ok(()));
@@ -143,7 +143,7 @@ fn the_first_configuration_gets_disks_and_an_origin_once() {
 }
 
 #[test]
-fn voters_on_their_way_out_elect_nobody_alone() {
+fn outgoing_voters_alone_cannot_win_an_election() {
     let joint = configuration(&[1, 2, 3], &[3, 4, 5], &[]);
     assert_eq!(joint.tally(|incarnation| (incarnation.id.0 >= 3).then_some(true)), Tally::Open);
     assert_eq!(joint.tally(|incarnation| Some(incarnation.id.0 >= 3)), Tally::Lost);

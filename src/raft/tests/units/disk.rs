@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn disk_counts_only_what_is_synced_and_still_stands() {
+fn the_durable_index_excludes_synced_entries_that_were_truncated() {
     let mut log = log(&[1, 1, 1], 1000);
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     let (first, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
@@ -24,7 +24,7 @@ fn disk_counts_only_what_is_synced_and_still_stands() {
 }
 
 #[test]
-fn disk_truncates_to_the_lowest_end_and_not_what_it_never_had() {
+fn a_batch_truncates_to_the_lowest_point_and_only_submitted_entries() {
     let mut log = log(&[1, 1, 1, 1], 1000);
     let mut disk = Disk::new(Term(1), Index(0), Index(3));
     let hard_state = HardState::default();
@@ -44,7 +44,7 @@ fn disk_truncates_to_the_lowest_end_and_not_what_it_never_had() {
 }
 
 #[test]
-fn disk_is_stuck_after_its_time_and_not_before() {
+fn the_disk_counts_as_stuck_only_after_the_sync_timeout() {
     let log = log(&[1], 1000);
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     assert!(!disk.is_stuck(1000, 10), "no batch is in flight");
@@ -59,7 +59,7 @@ fn disk_is_stuck_after_its_time_and_not_before() {
 }
 
 #[test]
-fn disk_remembers_no_more_of_a_hang_than_counts() {
+fn the_recorded_slowest_sync_is_capped() {
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     disk.take_batch(HardState::default(), &log(&[1], 1000), 0).unwrap();
     disk.record_sync_duration(6_000, 67);
@@ -68,7 +68,7 @@ fn disk_remembers_no_more_of_a_hang_than_counts() {
 
 /// A hung disk must not make messages pile up without limit.
 #[test]
-fn disk_holds_back_so_many_messages_until_its_newest_batch_is_durable() {
+fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     let mut leaving = Vec::new();
     let mut say = |disk: &mut Disk, count| {
@@ -92,7 +92,7 @@ fn disk_holds_back_so_many_messages_until_its_newest_batch_is_durable() {
 }
 
 #[test]
-fn disk_marks_the_newest_snapshot_only() {
+fn only_the_newest_snapshot_is_recorded_in_a_batch() {
     let log = log(&[1, 1, 1], 1000);
     let mut disk = Disk::new(Term(1), Index(0), Index(3));
     let snapshot = |index| SnapshotId { position: Position::new(index, 1), length: 0, digest: [0; 32] };

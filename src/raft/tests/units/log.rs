@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn log_knows_its_terms() {
+fn the_log_finds_the_term_of_an_index_and_the_bounds_of_a_term() {
     let log = log(&[1, 1, 4, 4, 5], 1000);
     let check = |index, first, term| {
         assert_eq!(log.term_at(Index(index)), Some(Term(term)));
@@ -24,7 +24,7 @@ fn log_knows_its_terms() {
 }
 
 #[test]
-fn log_counts_its_bytes_through_every_change() {
+fn the_log_size_stays_correct_through_truncation_compaction_and_reset() {
     let mut log = log(&[1, 1, 2, 2, 2], 1000);
     let frame = frame_len(10);
     assert_eq!(log.bytes(), 5 * frame);
@@ -43,7 +43,7 @@ fn log_counts_its_bytes_through_every_change() {
 }
 
 #[test]
-fn log_gives_up_only_what_can_be_read_elsewhere() {
+fn the_log_evicts_only_sealed_or_compacted_entries() {
     let mut log = log(&[1, 1, 1, 1, 1], 25);
     let mut store = Store((1..=5).map(|index| filled(index, 1, 10)).collect());
     let read = |log: &Log, from, store: &mut dyn EvictedEntries| {
@@ -65,7 +65,7 @@ fn log_gives_up_only_what_can_be_read_elsewhere() {
 }
 
 #[test]
-fn log_reads_within_limits_and_at_least_one() {
+fn a_log_read_respects_its_limits_but_returns_at_least_one_entry() {
     let log = log(&[1, 1, 1, 1, 1], 1000);
     let check = |from, through, limits, expected: &[u64]| {
         let read = log.read(Index(from), Index(through), limits, &mut NoStore).unwrap().unwrap();
@@ -80,7 +80,7 @@ fn log_reads_within_limits_and_at_least_one() {
 }
 
 #[test]
-fn log_refuses_what_the_store_should_not_have_given() {
+fn missing_or_mismatched_entries_from_the_store_are_an_error() {
     let mut log = log(&[1, 1, 1, 1, 1], 0);
     log.seal(Index(5));
     let read = |mut store: Store| log.read(Index(1), Index(5), limits(9, 1000), &mut store);

@@ -11,7 +11,7 @@ fn replicating(matched: u64) -> Progress {
 }
 
 #[test]
-fn progress_keeps_to_its_window() {
+fn appends_in_flight_are_limited_by_count_and_bytes() {
     let mut progress = replicating(5);
     let last = Index(20);
     progress.sent(Index(6), 10, Index(0));
@@ -28,7 +28,7 @@ fn progress_keeps_to_its_window() {
 }
 
 #[test]
-fn progress_believes_no_claim_beyond_what_was_sent() {
+fn an_acknowledgement_beyond_the_sent_entries_is_ignored() {
     let mut progress = replicating(5);
     assert!(!progress.accepted(Index(6), false, Index(0), Index(0)));
     assert_eq!(progress.matched(), Index(5));
@@ -37,7 +37,7 @@ fn progress_believes_no_claim_beyond_what_was_sent() {
 }
 
 #[test]
-fn progress_goes_back_by_one_at_least() {
+fn a_rejection_lowers_the_next_index_by_at_least_one() {
     let mut progress = Progress::new(Index(9), limits(2, 100), 0);
     let mut number = progress.sent(Index(9), 0, Index(0));
     // A useless hint: the follower claims a last index at or above the probed one.
@@ -50,7 +50,7 @@ fn progress_goes_back_by_one_at_least() {
 }
 
 #[test]
-fn progress_names_a_regression_by_what_was_asked_after_the_first_sign() {
+fn follower_data_loss_is_confirmed_only_by_a_probe_sent_after_the_first_sign() {
     let mut progress = replicating(5);
     let reject =
         |progress: &mut Progress, number| progress.rejected(number, Index(5), Index(2), None, Index(3));
@@ -84,7 +84,7 @@ fn progress_names_a_regression_by_what_was_asked_after_the_first_sign() {
 
 /// The follower loses more before it has regained the acknowledged entries.
 #[test]
-fn progress_names_a_second_loss_before_the_first_is_made_up_for() {
+fn a_second_data_loss_is_reported_before_the_follower_has_recovered_from_the_first() {
     let mut progress = replicating(5);
     let lose = |progress: &mut Progress, prev, last| {
         let number = progress.sent(Index(prev), 0, Index(0));
@@ -102,7 +102,7 @@ fn progress_names_a_second_loss_before_the_first_is_made_up_for() {
 
 /// The follower's log is long enough, but has a different entry at an acknowledged index.
 #[test]
-fn progress_takes_another_entry_in_an_acknowledged_place_for_a_loss() {
+fn a_conflict_at_an_acknowledged_index_counts_as_data_loss() {
     let mut progress = replicating(5);
     let mut reject = || {
         let number = progress.sent(Index(5), 0, Index(0));
@@ -116,7 +116,7 @@ fn progress_takes_another_entry_in_an_acknowledged_place_for_a_loss() {
 /// One of several appends in flight is lost. The others are rejected, and each rejection may arrive after the acknowledgement of
 /// the resent entries.
 #[test]
-fn late_refusals_one_behind_the_other_are_no_regression() {
+fn a_series_of_late_rejections_is_not_reported_as_data_loss() {
     let mut progress = replicating(5);
     let reject =
         |progress: &mut Progress, number| progress.rejected(number, Index(5), Index(3), None, Index(4));

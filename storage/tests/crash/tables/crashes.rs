@@ -84,44 +84,60 @@ fn explore(name: &'static str, before: &[Step], script: &[Step]) {
 }
 
 #[test]
-fn snapshots() {
-    explore("snapshots", &[], &[Snapshot(6), Record, Unlink, Snapshot(5), Unlink, Record, Unlink]);
+fn crashes_while_tables_are_flushed_preserve_the_recorded_snapshot() {
+    explore(
+        "crashes_while_tables_are_flushed_preserve_the_recorded_snapshot",
+        &[],
+        &[Snapshot(6), Record, Unlink, Snapshot(5), Unlink, Record, Unlink],
+    );
 }
 
 #[test]
-fn merges_and_unlinks() {
-    explore("merges_and_unlinks", THREE_TABLES, &[Merge(1, DropAll), Unlink, Merge(0, KeepRecent), Unlink]);
+fn crashes_while_tables_are_merged_and_unlinked_preserve_the_recorded_snapshot() {
+    explore(
+        "crashes_while_tables_are_merged_and_unlinked_preserve_the_recorded_snapshot",
+        THREE_TABLES,
+        &[Merge(1, DropAll), Unlink, Merge(0, KeepRecent), Unlink],
+    );
 }
 
 #[test]
-fn a_merge_that_replaces_a_table_under_its_own_name() {
+fn crashes_while_a_merge_replaces_a_table_of_the_same_name_lose_no_data() {
     let before = [THREE_TABLES, &[Merge(0, KeepRecent)]].concat();
-    explore("a_merge_that_replaces", &before, &[Merge(0, DropAll), Unlink, Merge(0, DropAll)]);
+    explore("crashes_while_a_merge_replaces", &before, &[Merge(0, DropAll), Unlink, Merge(0, DropAll)]);
 }
 
 #[test]
-fn a_merge_below_a_snapshot_that_is_not_recorded() {
+fn crashes_during_a_merge_below_an_unrecorded_snapshot_lose_no_data() {
     let before = [Snapshot(6), Snapshot(5), Snapshot(5)];
-    explore("a_merge_below_a_snapshot", &before, &[Merge(0, KeepRecent), Unlink, Record, Unlink]);
+    explore("crashes_during_a_merge_below", &before, &[Merge(0, KeepRecent), Unlink, Record, Unlink]);
 }
 
 /// The changes overlap one table and contain another; then a whole map contains all.
 #[test]
-fn installs() {
+fn crashes_while_received_tables_are_installed_preserve_the_recorded_snapshot() {
     let script = [Install(9, 25), Unlink, Record, Unlink, Install(0, 31), Unlink, Record, Unlink];
-    explore("installs", THREE_TABLES, &script);
+    explore(
+        "crashes_while_received_tables_are_installed_preserve_the_recorded_snapshot",
+        THREE_TABLES,
+        &script,
+    );
 }
 
 #[test]
-fn restarts_with_work_in_flight() {
+fn restarts_with_unfinished_flushes_and_merges_preserve_the_recorded_snapshot() {
     let script =
         [Merge(1, DropAll), Snapshot(4), Kill, Merge(0, DropAll), Unlink, PowerCut(1), Snapshot(4), Record];
-    explore("restarts_with_work_in_flight", THREE_TABLES, &script);
+    explore(
+        "restarts_with_unfinished_flushes_and_merges_preserve_the_recorded_snapshot",
+        THREE_TABLES,
+        &script,
+    );
 }
 
 #[test]
-fn an_unlink_between_any_two_calls_of_a_merge() {
-    let mut explorer = Explorer::new("an_unlink_between_any_two_calls");
+fn unlinking_obsolete_tables_at_any_point_of_a_merge_loses_no_data() {
+    let mut explorer = Explorer::new("unlinking_obsolete_tables_at_any_point");
     let mut has_struck = |calls| {
         explorer.explore(THREE_TABLES, |node| {
             let (recorded, tables) = (node.recorded, node.dir.open_cover(node.recorded).unwrap());
@@ -135,8 +151,8 @@ fn an_unlink_between_any_two_calls_of_a_merge() {
 }
 
 #[test]
-fn a_merge_between_any_two_calls_of_an_unlink() {
-    let mut explorer = Explorer::new("a_merge_between_any_two_calls");
+fn a_merge_at_any_point_of_unlinking_obsolete_tables_loses_no_data() {
+    let mut explorer = Explorer::new("a_merge_at_any_point_of_unlinking");
     let before = [THREE_TABLES, &[Merge(1, DropAll)]].concat();
     let mut has_struck = |calls| {
         explorer.explore(&before, |node| {

@@ -71,28 +71,28 @@ fn fail_each(effects: &[Effect], is_wanted: fn(Op) -> bool) {
 }
 
 #[test]
-fn every_call_answers_eio() {
+fn eio_at_any_call_loses_no_table_data() {
     fail_each(&[Effect::Eio], |_| true);
 }
 
 #[test]
-fn every_call_answers_enospc() {
+fn enospc_at_any_call_loses_no_table_data_and_does_not_stop_the_node() {
     fail_each(&[Effect::Enospc], |_| true);
 }
 
 #[test]
-fn every_read_and_write_is_short() {
+fn short_reads_and_writes_lose_no_table_data() {
     fail_each(&[Effect::Short], |op| op == Op::WriteAt || op == Op::ReadAt && exhaustive());
 }
 
 #[test]
-fn every_sync_fails_after_some_or_all_of_its_work() {
+fn a_sync_that_fails_after_some_or_all_of_its_work_loses_no_table_data() {
     fail_each(&[Effect::SyncDroppedSome(9), Effect::SyncKept], |op| matches!(op, Op::SyncData | Op::SyncDir));
 }
 
 /// The directory has merged tables beside their inputs, and one above the recorded snapshot.
 #[test]
-fn every_call_of_a_start_fails() {
+fn a_table_recovery_that_fails_at_any_call_can_be_repeated() {
     let mut node = Node::new(false);
     node.run(&[Snapshot(6), Snapshot(5), Snapshot(5)]);
     node.log.fs.record_states();

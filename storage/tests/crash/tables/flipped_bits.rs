@@ -161,14 +161,14 @@ impl Sample {
 }
 
 #[test]
-fn every_bit_of_a_table_with_a_deep_index() {
+fn every_flipped_bit_in_a_table_with_a_deep_index_is_detected() {
     let sample = Sample::new(16);
     assert!(sample.reads_of_a_get() >= 3);
     sample.flip_all();
 }
 
 #[test]
-fn every_bit_of_a_table_with_padding() {
+fn every_flipped_bit_in_a_table_with_padding_is_detected() {
     let sample = Sample::new(192);
     // The first offset of a block is 0, and other zeros come in threes at most.
     assert!(sample.bytes().windows(12).any(|bytes| bytes == [0; 12]), "no block is padded");
