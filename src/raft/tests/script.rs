@@ -58,7 +58,7 @@ use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedR
 use crate::raft::message::AppendOutcome;
 use crate::raft::{Append, Body, Incarnation, Message, PeerState, RoleKind, Start};
 
-/// Runs `src/raft/testscripts/{name}.txt`.
+/// Runs `src/raft/testscripts/{name}.txt`; `name` includes the folder.
 pub(super) fn run(name: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("src/raft/testscripts/{name}.txt"));
     let expected = std::fs::read_to_string(&path).unwrap();
