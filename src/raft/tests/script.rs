@@ -4,37 +4,37 @@
 //! comment. A line of trace is a message that arrived (`->`) or was lost (`-x`), or something a core asked of
 //! its host.
 //!
-//! | command                                                | does                                          |
-//! |--------------------------------------------------------|-----------------------------------------------|
-//! | `cluster 3 [knob=value …] [n3.knob=value …]`           | new members, each with the bootstrap entry    |
-//! | `founded 3 [knob=value …]`                             | the same, led by n1, with its disks named     |
-//! | …, the knob `map=100`                                  | bytes of a snapshot for each entry; default 0 |
-//! | `restore n1 log=1,1,2 [term=3] [vote=n2] [snapshot=2]` | a member with this disk: one term an entry    |
-//! | `campaign n1`                                          | ticks it until it asks for votes              |
-//! | `elect n1`                                             | `campaign`, then `settle`                     |
-//! | `tick n1 [5]`, `tick all [5]`                          | lets time pass                                |
-//! | `pass 400`                                             | lets time pass in which all messages arrive, untold |
-//! | `propose n1 x [size=100] [count=3]`                    | a command                                     |
-//! | `read n1 [count]`                                      | a linearizable read                           |
-//! | `hand_over n1`                                                   | another member is to lead next                |
-//! | `settle`                                               | delivers until nothing is on its way          |
-//! | `deliver n1->n2 [count]`, `drop n1->n2 [count]`        | the next (default: all) messages of a link    |
-//! | `cut n1 n2`, `cut n1`, `heal`                          | links down, both ways; all up again           |
-//! | `hold n1`, `sync n1 [count]`, `release n1`             | syncs end on command; the next; by themselves |
-//! | `crash n1`, `restart n1`, `lose n1 3 [term=2]`         | stops; starts; its disk loses what is above 3, and what it promised in later terms |
-//! | `snapshot n1`                                          | publishes a snapshot of what is applied       |
-//! | `transfer n1->n3 [fail] [unheard] [early]`             | its snapshot arrives, or as told below        |
-//! | `inject n2->n1 t5 heartbeat …`                         | a message nobody sent                         |
-//! | `join n4 [n1]`                                         | starts a node on a new disk: empty, or with what n1 has applied |
-//! | `found n1`                                             | its empty log begins, with all nodes as voters |
-//! | `change n1 disks`, `change n1 n4?`, `change n1 -n3`    | asks for another configuration                       |
-//! | `connect n1`                                           | it meets all others that run                  |
-//! | `met n1 n2 [speaks=2]`                                       | n2 says hello to n1                           |
-//! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 asks for a seat, as if its log were `empty`, or from elsewhere |
-//! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | somebody else wishes for something            |
-//! | `check_voters n1`, `tolerance n1`                      | begins a count of the voters; shows its result |
-//! | `configuration n1`                                            | shows the configuration                              |
-//! | `status n1`, `log n1`, `queue`                         | shows                                         |
+//! | command | does |
+//! |---|---|
+//! | `cluster 3 [knob=value …] [n3.knob=value …]` | new members, each with the bootstrap entry |
+//! | `founded 3 [knob=value …]` | the same, led by n1, with disk ids |
+//! | …, the knob `map=100` | bytes of a snapshot for each entry; default 0 |
+//! | `restore n1 log=1,1,2 [term=3] [vote=n2] [snapshot=2]` | a member with this disk: one term an entry |
+//! | `campaign n1` | ticks it until it asks for votes |
+//! | `elect n1` | `campaign`, then `settle` |
+//! | `tick n1 [5]`, `tick all [5]` | lets time pass |
+//! | `pass 400` | lets time pass and delivers all messages, without a trace |
+//! | `propose n1 x [size=100] [count=3]` | a command |
+//! | `read n1 [count]` | a linearizable read |
+//! | `hand_over n1` | starts a leadership transfer |
+//! | `settle` | delivers until no message is in flight |
+//! | `deliver n1->n2 [count]`, `drop n1->n2 [count]` | the next (default: all) messages of a link |
+//! | `cut n1 n2`, `cut n1`, `heal` | links down, both ways; all up again |
+//! | `hold n1`, `sync n1 [count]`, `release n1` | syncs end on command; the next; by themselves |
+//! | `crash n1`, `restart n1`, `lose n1 3 [term=2]` | stops; starts; its disk loses the entries above 3, and the later terms and votes |
+//! | `snapshot n1` | publishes a snapshot of what is applied |
+//! | `transfer n1->n3 [fail] [unheard] [early]` | its snapshot arrives, or as described below |
+//! | `inject n2->n1 t5 heartbeat …` | delivers a forged message |
+//! | `join n4 [n1]` | starts a node on a new disk: empty, or with what n1 has applied |
+//! | `found n1` | its empty log begins, with all nodes as voters |
+//! | `change n1 disks`, `change n1 n4?`, `change n1 -n3` | asks for another configuration |
+//! | `connect n1` | connects it to all running nodes |
+//! | `met n1 n2 [speaks=2]` | n1 gets a hello from n2 |
+//! | `wish n1 join n4 [copy] [instead_of=n3] [empty] [moved]` | n4 requests to join, as if its log were `empty`, or from elsewhere |
+//! | `wish n1 remove n3`, `allow n3`, `lead [n2]`, `revoke` | an operator's requests |
+//! | `check_voters n1`, `tolerance n1` | begins a count of the voters; shows its result |
+//! | `configuration n1` | shows the configuration |
+//! | `status n1`, `log n1`, `queue` | shows |
 //!
 //! A transfer can `fail`, arrive without an acknowledgement (`unheard`), or be acknowledged before the host's
 //! report of it (`early`).
