@@ -175,7 +175,7 @@ async fn create_from_servers(
     received: impl FnMut(u64),
     progress: Reporter,
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
-    let output = Output::begin(file).await?;
+    let output = PartialBackup::begin(file).await?;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
     let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
     let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
@@ -231,7 +231,7 @@ impl Clerk {
     ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
         Box::pin(async move {
             self.check_usable()?;
-            let output = Output::begin(&file).await?;
+            let output = PartialBackup::begin(&file).await?;
             let held = match self.own_node() {
                 Some(node) => hold_in_process(self, node).await?,
                 None => hold_remotely(self).await?,
@@ -244,7 +244,7 @@ impl Clerk {
 /// Writes the image to the file, part by part, and verifies it.
 async fn download_image(
     HeldImage { mut member, image, header, configuration }: HeldImage,
-    output: Output,
+    output: PartialBackup,
     timeout: Duration,
     mut received: impl FnMut(u64),
     progress: Reporter,
@@ -326,7 +326,7 @@ fn cluster_id_in(configuration: &[u8]) -> Option<ClusterUuid> {
 
 /// A point-in-time image of the map that a member keeps for this backup.
 struct HeldImage {
-    member: Source,
+    member: ImageSource,
     /// The image's number on that member.
     image: u64,
     header: Header,
@@ -334,12 +334,12 @@ struct HeldImage {
 }
 
 /// A connection to the member that provides the image.
-enum Source {
+enum ImageSource {
     Remote(Conversation),
     InProcess(OwnNode),
 }
 
-impl Source {
+impl ImageSource {
     async fn ask(&mut self, ask: Ask) -> Result<Answer, Error> {
         match self {
             Self::Remote(member) => member.ask(ask).await,
@@ -366,7 +366,7 @@ type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Err
 /// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
 async fn hold_in_process(clerk: &Clerk, node: OwnNode) -> Result<HeldImage, Error> {
     let at_least = Index(clerk.read_index().await?);
-    let held = Source::InProcess(node).request_image(at_least, clerk.deadline()).await?;
+    let held = ImageSource::InProcess(node).request_image(at_least, clerk.deadline()).await?;
     match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {
         Some((own, used)) if own != used => Err(Error::ClusterChanged),
         Some(_) | None => Ok(held),
@@ -464,7 +464,7 @@ async fn hold_on_first_member(
             if target.id.zip(reported).is_some_and(|(ours, theirs)| ours != theirs) {
                 return Err(foreign());
             }
-            let held = Source::Remote(member).request_image(at_least, timeout).await?;
+            let held = ImageSource::Remote(member).request_image(at_least, timeout).await?;
             if target.is_origin_of(&held.configuration, reported) { Ok(held) } else { Err(foreign()) }
         };
         match held.await {
@@ -477,7 +477,11 @@ async fn hold_on_first_member(
 }
 
 /// Retries the request while the member is busy or lags.
-async fn request_with_retries(member: &mut Source, ask: Ask, timeout: Duration) -> Result<Answer, Error> {
+async fn request_with_retries(
+    member: &mut ImageSource,
+    ask: Ask,
+    timeout: Duration,
+) -> Result<Answer, Error> {
     let end = Countdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
@@ -502,14 +506,14 @@ async fn run_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 's
 }
 
 /// The backup while it is written, in a new folder beside the target file: `FILE.part-` and a random number.
-struct Output {
+struct PartialBackup {
     file: PathBuf,
     folder: PathBuf,
     /// Distinguishes this folder from that of a killed backup. On a file system without locks, leftovers are never removed.
     _lock: Option<<OsFs as Fs>::Lock>,
 }
 
-impl Output {
+impl PartialBackup {
     async fn begin(file: &Path) -> Result<Self, BackupError> {
         let file = file.to_path_buf();
         run_blocking_io(move || Self::create(file)).await?
@@ -545,7 +549,7 @@ impl Output {
     }
 }
 
-impl Drop for Output {
+impl Drop for PartialBackup {
     fn drop(&mut self) {
         remove_temp_folder(&self.folder);
     }
@@ -838,9 +842,9 @@ mod tests {
             folder(&format!("map.part-{:032x}", 3), &[LOCK, "notes", &snapshot]),
             folder(&format!("map2.part-{:032x}", 1), &[LOCK, &snapshot]),
         ];
-        let first = Output::create(file.clone()).unwrap();
+        let first = PartialBackup::create(file.clone()).unwrap();
         std::fs::write(first.folder.join("tmp-1"), "x").unwrap();
-        let second = Output::create(file).unwrap();
+        let second = PartialBackup::create(file).unwrap();
         assert!(!dead.exists() && first.folder.join("tmp-1").exists() && second.folder.exists());
         assert!(others.iter().all(|folder| folder.join(&snapshot).exists()));
         drop((first, second));

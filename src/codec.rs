@@ -335,7 +335,7 @@ mod tests {
     use bytes::Bytes;
 
     #[derive(Debug, PartialEq, Serialize, Deserialize)]
-    struct Letter {
+    struct SampleMessage {
         number: u64,
         #[serde(with = "octets")]
         body: Bytes,
@@ -343,47 +343,54 @@ mod tests {
         postscript: Option<Bytes>,
     }
 
-    fn letter(body: &'static [u8]) -> Letter {
-        Letter { number: 300, body: Bytes::from_static(body), postscript: Some(Bytes::from_static(b"ps")) }
+    fn sample_message(body: &'static [u8]) -> SampleMessage {
+        SampleMessage {
+            number: 300,
+            body: Bytes::from_static(body),
+            postscript: Some(Bytes::from_static(b"ps")),
+        }
     }
 
     #[test]
     fn the_codec_matches_the_golden_bytes() {
-        let bytes = encode(&letter(b"hi"), 100).unwrap();
+        let bytes = encode(&sample_message(b"hi"), 100).unwrap();
         assert_eq!(bytes, [251, 44, 1, 2, b'h', b'i', 1, 2, b'p', b's']);
-        assert_eq!(decode::<Letter>(&bytes, 100), Ok(letter(b"hi")));
+        assert_eq!(decode::<SampleMessage>(&bytes, 100), Ok(sample_message(b"hi")));
     }
 
     #[test]
     fn an_oversized_message_is_refused_by_encode_and_decode_and_leaves_the_buffer_unchanged() {
         let mut out = vec![7];
         assert_eq!(
-            encode_into(&letter(b"hi"), &mut out, 9),
+            encode_into(&sample_message(b"hi"), &mut out, 9),
             Err(CodecError::TooLong { length: 10, limit: 9 })
         );
         assert_eq!(out, [7]);
-        encode_into(&letter(b"hi"), &mut out, 10).unwrap();
-        assert_eq!(decode::<Letter>(&out[1..], 9), Err(CodecError::TooLong { length: 10, limit: 9 }));
+        encode_into(&sample_message(b"hi"), &mut out, 10).unwrap();
+        assert_eq!(decode::<SampleMessage>(&out[1..], 9), Err(CodecError::TooLong { length: 10, limit: 9 }));
     }
 
     #[test]
     fn a_truncated_message_or_trailing_bytes_are_refused() {
-        let mut bytes = encode(&letter(b"hi"), 100).unwrap();
+        let mut bytes = encode(&sample_message(b"hi"), 100).unwrap();
         for cut in 0..bytes.len() {
             assert!(
-                matches!(decode::<Letter>(&bytes[..cut], 100), Err(CodecError::Malformed { .. })),
+                matches!(decode::<SampleMessage>(&bytes[..cut], 100), Err(CodecError::Malformed { .. })),
                 "{cut}"
             );
         }
         bytes.push(0);
-        assert_eq!(decode::<Letter>(&bytes, 100), Err(CodecError::Trailing { extra: 1 }));
+        assert_eq!(decode::<SampleMessage>(&bytes, 100), Err(CodecError::Trailing { extra: 1 }));
     }
 
     #[test]
     fn a_byte_string_longer_than_its_message_is_refused() {
         // The body claims 2^62 bytes.
         let claim = [1, 253, 0, 0, 0, 0, 0, 0, 0, 64, b'x'];
-        assert!(matches!(decode::<Letter>(&claim, 100), Err(CodecError::Malformed { length: 11, .. })));
+        assert!(matches!(
+            decode::<SampleMessage>(&claim, 100),
+            Err(CodecError::Malformed { length: 11, .. })
+        ));
     }
 
     #[test]
@@ -396,9 +403,10 @@ mod tests {
     #[test]
     fn messages_of_every_size_class_round_trip() {
         for length in [0, 0xF00, 0x1000, 0xF_FF00, 0x10_0000, 0x120_0000] {
-            let sent = Letter { number: u64::MAX, body: Bytes::from(vec![9; length]), postscript: None };
+            let sent =
+                SampleMessage { number: u64::MAX, body: Bytes::from(vec![9; length]), postscript: None };
             let bytes = encode(&sent, MESSAGE_MAX).unwrap();
-            assert!(decode::<Letter>(&bytes, MESSAGE_MAX) == Ok(sent), "{length}");
+            assert!(decode::<SampleMessage>(&bytes, MESSAGE_MAX) == Ok(sent), "{length}");
         }
         // Small integers are where memory exceeds bytes most.
         for length in [0xF00, 0xF_F000] {
@@ -410,11 +418,11 @@ mod tests {
 
     #[test]
     fn non_canonical_encodings_are_refused() {
-        let bytes = encode(&letter(b"hi"), 100).unwrap();
+        let bytes = encode(&sample_message(b"hi"), 100).unwrap();
         // 300 in a varint of four bytes instead of two; and of eight.
         for long in [&[252, 44, 1, 0, 0][..], &[253, 44, 1, 0, 0, 0, 0, 0, 0]] {
             let other = [long, &bytes[3..]].concat();
-            let refused = decode::<Letter>(&other, 100).unwrap_err();
+            let refused = decode::<SampleMessage>(&other, 100).unwrap_err();
             assert!(refused.to_string().contains("canonical encoding"), "{refused}");
         }
         type Set = std::collections::BTreeSet<u8>;

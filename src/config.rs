@@ -237,32 +237,38 @@ mod tests {
     }
 
     #[track_caller]
-    fn refuse(change: impl FnOnce(&mut NodeConfig), words: &str) {
+    fn assert_refused(change: impl FnOnce(&mut NodeConfig), expected: &str) {
         let mut config = config();
         change(&mut config);
         let message = config.validate().expect_err("refused").to_string();
-        assert!(message.contains(words), "{message}");
+        assert!(message.contains(expected), "{message}");
     }
 
     #[test]
     fn each_invalid_or_contradictory_node_setting_is_refused() {
         assert_eq!(config().validate(), Ok(()));
-        refuse(|config| config.id = 0, "begin at 1");
-        refuse(|config| config.peers = [(2, config.listen)].into(), "not among its own peers [2]");
-        refuse(
+        assert_refused(|config| config.id = 0, "begin at 1");
+        assert_refused(|config| config.peers = [(2, config.listen)].into(), "not among its own peers [2]");
+        assert_refused(
             |config| config.peers = [(1, config.listen), (2, config.listen)].into(),
             "nodes 1 and 2 have the same address",
         );
         let members = (1..=65).map(|id| (id, ([10, 0, 0, 1], id as u16).into()));
-        refuse(
+        assert_refused(
             |config| config.peers = members.collect(),
             "the configuration lists 65 members: at most 64 are supported",
         );
-        refuse(|config| config.max_raft_state = Some(999), "999 bytes is below the minimum, 1000");
-        refuse(|config| config.limits.key_bytes = 0, "key_bytes");
-        refuse(|config| config.timing.heartbeat = Duration::ZERO, "heartbeat");
-        refuse(|config| config.timing.election_min = Duration::from_millis(199), "four heartbeats, 200ms");
-        refuse(|config| config.timing.election_max = Duration::from_millis(250), "from 250ms to 250ms");
+        assert_refused(|config| config.max_raft_state = Some(999), "999 bytes is below the minimum, 1000");
+        assert_refused(|config| config.limits.key_bytes = 0, "key_bytes");
+        assert_refused(|config| config.timing.heartbeat = Duration::ZERO, "heartbeat");
+        assert_refused(
+            |config| config.timing.election_min = Duration::from_millis(199),
+            "four heartbeats, 200ms",
+        );
+        assert_refused(
+            |config| config.timing.election_max = Duration::from_millis(250),
+            "from 250ms to 250ms",
+        );
     }
 
     #[test]

@@ -119,7 +119,7 @@ impl Row {
     }
 
     /// The received and total bytes of a snapshot that is being installed.
-    pub fn filled(&self) -> Option<(u64, u64)> {
+    pub fn install_progress(&self) -> Option<(u64, u64)> {
         let count = |name| self.counters.get(name).copied();
         count("node_filled_bytes_now").zip(count("node_fill_bytes_now").filter(|of| *of > 0))
     }
@@ -218,7 +218,7 @@ pub fn bootstrap_state(state: BootstrapState) -> (&'static str, Option<&'static 
 pub fn seat(row: &Row, node: &NodeStatus, members: &Members) -> Option<&'static str> {
     // The node has no configuration yet: a member with its id is another incarnation, or is not usable yet.
     if row.members.level > 0 && row.members.members.is_empty() {
-        return Some(if row.filled().is_some() { "filling" } else { "waiting" });
+        return Some(if row.install_progress().is_some() { "filling" } else { "waiting" });
     }
     let is_anothers = |disk| row.about.as_ref().is_some_and(|about| about.disk != disk);
     (!members.members.is_empty()).then(|| match members.get(node.id.0) {
@@ -279,7 +279,7 @@ fn membership_change_json(members: &Members) -> Option<Value> {
 
 pub fn node_json(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Value {
     let own = Some(&row.members).filter(|own| !own.members.is_empty());
-    let (filled_bytes, fill_bytes) = row.filled().unzip();
+    let (filled_bytes, fill_bytes) = row.install_progress().unzip();
     let (about, metrics) = (row.about.as_ref(), row.metrics());
     let revoked =
         |about: &NodeInfo| Vec::from_iter(about.revoked.iter().map(|key| Fingerprint(*key).to_string()));

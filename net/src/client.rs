@@ -53,7 +53,7 @@ pub enum ConnectError {
         reason: String,
     },
     /// The server is not a node of this client's cluster. Check the addresses and the identity.
-    #[error("{addr} is not a node of this cluster: {refusal}{}", advice(.refusal))]
+    #[error("{addr} is not a node of this cluster: {refusal}{}", advice_for_refusal(.refusal))]
     Stranger {
         /// The address that was dialled.
         addr: SocketAddr,
@@ -96,7 +96,7 @@ impl ConnectError {
 }
 
 /// What to do about a node of another cluster.
-fn advice(refusal: &AdmitError) -> &'static str {
+fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
             "; name an identity of its cluster with `ConnectOptions::identity`, and where it runs on a development \
@@ -236,17 +236,18 @@ impl ClientEndpoint {
     async fn greet(&self, addr: SocketAddr, hello: Bytes) -> Result<AcceptedHello, ConnectError> {
         let refused = |reason: String| ConnectError::Refused { addr, reason };
         self.0.identity.check_address_allowed(addr)?;
-        let endpoint = self.0.endpoint(addr)?;
+        let endpoint = self.0.endpoint_for(addr)?;
         let config = lock(&self.0.configs).config_for(addr);
         let connecting = endpoint.connect_with(config, addr, SERVER_NAME);
         let connection = connecting.map_err(|error| refused(error.to_string()))?;
-        let connection = connection.await.map_err(|error| match tls::foreign(&error, &self.0.identity) {
-            Some(refusal) => ConnectError::Stranger { addr, refusal },
-            None if error == ConnectionError::TimedOut => {
-                ConnectError::Timeout { addr, timeout: self.0.limits.idle }
-            }
-            None => refused(stream::reason(&error)),
-        })?;
+        let connection =
+            connection.await.map_err(|error| match tls::foreign_cluster_error(&error, &self.0.identity) {
+                Some(refusal) => ConnectError::Stranger { addr, refusal },
+                None if error == ConnectionError::TimedOut => {
+                    ConnectError::Timeout { addr, timeout: self.0.limits.idle }
+                }
+                None => refused(stream::reason(&error)),
+            })?;
         // Closes the connection on every early return, and when the hello exchange is cancelled.
         let guard = CloseGuard(Some(connection.clone()));
         let node = tls::admit(&connection, &self.0.identity)
@@ -291,7 +292,7 @@ impl Drop for CloseGuard {
 }
 
 impl Inner {
-    fn endpoint(&self, addr: SocketAddr) -> Result<Endpoint, ConnectError> {
+    fn endpoint_for(&self, addr: SocketAddr) -> Result<Endpoint, ConnectError> {
         if self.dead.load(Ordering::SeqCst) {
             return Err(ConnectError::Dead);
         }
@@ -303,7 +304,7 @@ impl Inner {
         if let Some(endpoint) = &*slot {
             return Ok(endpoint.clone());
         }
-        let opened = BoundSocket::blocking(any, self.limits.socket_buffer)
+        let opened = BoundSocket::bind_blocking(any, self.limits.socket_buffer)
             .and_then(|bound| endpoint::open(bound, &self.identity, None, &self.limits, &self.tasks))
             .map_err(|source| ConnectError::Socket { addr, source })?;
         Ok(slot.insert(opened).clone())
@@ -333,7 +334,7 @@ impl Inner {
         self.tasks.spawn("reply reader", async move {
             let closed = handler.connection.clone();
             tokio::select! {
-                error = read(&mut frames, handler.handler.as_mut()) => handler.end(&error),
+                error = read(&mut frames, handler.handler.as_mut()) => handler.close_after_error(&error),
                 _ = closed.closed() => {}
                 Ok(()) = closing.changed() => {}
             }
@@ -360,7 +361,7 @@ struct ClosedNotifier {
 }
 
 impl ClosedNotifier {
-    fn end(&self, error: &StreamError) {
+    fn close_after_error(&self, error: &StreamError) {
         let code = match error {
             StreamError::Frame(_) | StreamError::Content(_) => CloseCode::Malformed,
             StreamError::Slow(_)

@@ -32,7 +32,7 @@ impl BoundSocket {
     }
 
     /// Binds, blocking the thread for up to a second while the address is in use.
-    pub(crate) fn blocking(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
+    pub(crate) fn bind_blocking(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
         let until = Instant::now() + BIND_TIMEOUT;
         loop {
             match Self::new(addr, buffer) {

@@ -110,7 +110,7 @@ impl Limits {
     /// The first inconsistent pair, with both values.
     pub fn validate(&self) -> Result<(), LimitsError> {
         let below = |low, low_value: Duration, high, high_value: Duration| {
-            check(
+            check_limit_pair(
                 "below",
                 low_value < high_value,
                 (low, low_value.as_millis()),
@@ -119,7 +119,12 @@ impl Limits {
         };
         let fits = |low, low_value: usize, high, high_value: usize| {
             let room = high_value.saturating_sub(crate::frame::HEADER_LEN);
-            check("within", low_value <= room, (low, low_value as u128), (high, high_value as u128))
+            check_limit_pair(
+                "within",
+                low_value <= room,
+                (low, low_value as u128),
+                (high, high_value as u128),
+            )
         };
         below("keep_alive (ms)", self.keep_alive, "idle (ms)", self.idle)?;
         below("keep_alive (ms)", self.keep_alive, "a year (ms)", Duration::from_secs(365 * 86_400))?;
@@ -132,7 +137,12 @@ impl Limits {
         fits("request_frame", self.request_frame, "large_requests", self.large_requests)?;
         below("nothing (ms)", Duration::ZERO, "request_patience (ms)", self.request_patience)?;
         below("request_patience (ms)", self.request_patience, "a day (ms)", Duration::from_secs(86_400))?;
-        check("above", self.request_pace > 0, ("request_pace", self.request_pace as u128), ("nothing", 0))?;
+        check_limit_pair(
+            "above",
+            self.request_pace > 0,
+            ("request_pace", self.request_pace as u128),
+            ("nothing", 0),
+        )?;
         fits("large_requests", self.large_requests, "a u32", u32::MAX as usize)?;
         fits("reply_frame", self.reply_frame, "reply_queue", self.reply_queue)?;
         fits("all_requests_credit", self.all_requests_credit, "a u32", u32::MAX as usize)?;
@@ -140,7 +150,7 @@ impl Limits {
     }
 }
 
-fn check(
+fn check_limit_pair(
     rule: &'static str,
     holds: bool,
     (low, low_value): (&'static str, u128),

@@ -109,7 +109,7 @@ pub(crate) fn admit(
     connection: &quinn::Connection,
     ours: &Identity,
 ) -> Result<(Alpn, Certified), AdmitError> {
-    let alpn = protocol(connection).ok_or(AdmitError::Protocol)?;
+    let alpn = negotiated_alpn(connection).ok_or(AdmitError::Protocol)?;
     let chain =
         peer_chain(connection).ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
     let leaf = chain.first().ok_or_else(|| AdmitError::Name("it presented no certificate".into()))?;
@@ -138,7 +138,7 @@ pub(crate) fn require_node(certified: &Certified, wanted: Option<u64>) -> Result
     }
 }
 
-fn protocol(connection: &quinn::Connection) -> Option<Alpn> {
+fn negotiated_alpn(connection: &quinn::Connection) -> Option<Alpn> {
     let data = connection.handshake_data()?.downcast::<HandshakeData>().ok()?;
     let name = data.protocol?;
     Alpn::ALL.into_iter().find(|alpn| alpn.name() == name)
@@ -153,7 +153,7 @@ pub(crate) fn server_config(
     let crypto = QuicServerConfig::try_from(rustls_server(identity)?)?;
     let mut config = ServerConfig::with_crypto(Arc::new(crypto));
     // The dialling side keeps the connection alive; the other side answers its keep-alives.
-    let mut transport = transport(limits, None, local);
+    let mut transport = transport_config(limits, None, local);
     transport.receive_window(VarInt::from_u32(INITIAL_RECEIVE_WINDOW));
     config.transport_config(Arc::new(transport));
     config.migration(false).max_incoming(limits.handshakes);
@@ -170,7 +170,7 @@ pub(crate) fn client_config(
 ) -> Result<ClientConfig, TlsError> {
     let crypto = QuicClientConfig::try_from(rustls_client(identity, alpn)?)?;
     let mut config = ClientConfig::new(Arc::new(crypto));
-    config.transport_config(Arc::new(transport(limits, Some(limits.keep_alive), local)));
+    config.transport_config(Arc::new(transport_config(limits, Some(limits.keep_alive), local)));
     Ok(config)
 }
 
@@ -182,7 +182,7 @@ pub(crate) fn check(identity: &Identity) -> Result<(), TlsError> {
 /// Checks that peers trusting the same CAs will accept this node certificate, both as a server and as a client.
 pub(crate) fn check_node(identity: &Identity) -> Result<(), String> {
     let verifiers = || {
-        let (roots, provider) = (roots(identity)?, provider());
+        let (roots, provider) = (root_store(identity)?, crypto_provider());
         let dialling =
             WebPkiServerVerifier::builder_with_provider(roots.clone(), provider.clone()).build()?;
         Ok::<_, TlsError>((dialling, WebPkiClientVerifier::builder_with_provider(roots, provider).build()?))
@@ -215,7 +215,7 @@ pub(crate) fn is_trusted(identity: &Identity, chain: &[CertificateDer<'_>]) -> b
 }
 
 fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> {
-    let provider = provider();
+    let provider = crypto_provider();
     let verifier = Arc::new(ClocklessVerifier::of(identity)?);
     let mut config = rustls::ServerConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
@@ -230,8 +230,9 @@ fn rustls_server(identity: &Identity) -> Result<rustls::ServerConfig, TlsError> 
 }
 
 fn rustls_client(identity: &Identity, alpn: Alpn) -> Result<rustls::ClientConfig, TlsError> {
-    let provider = provider();
-    let verifier = WebPkiServerVerifier::builder_with_provider(roots(identity)?, provider.clone()).build()?;
+    let provider = crypto_provider();
+    let verifier =
+        WebPkiServerVerifier::builder_with_provider(root_store(identity)?, provider.clone()).build()?;
     let mut config = rustls::ClientConfig::builder_with_details(provider, Arc::new(FixedClock))
         .with_protocol_versions(&[&version::TLS13])?
         .dangerous()
@@ -297,14 +298,19 @@ struct ClocklessVerifier(Arc<dyn ClientCertVerifier>, Arc<RootCertStore>);
 
 impl ClocklessVerifier {
     fn of(identity: &Identity) -> Result<Self, TlsError> {
-        let roots = roots(identity)?;
-        Ok(Self(WebPkiClientVerifier::builder_with_provider(roots.clone(), provider()).build()?, roots))
+        let roots = root_store(identity)?;
+        Ok(Self(
+            WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider()).build()?,
+            roots,
+        ))
     }
 
     /// Whether this is a restricted client's certificate, with that key usage and a valid chain to a trusted CA.
     fn accepts_restricted(&self, leaf: &CertificateDer<'_>, intermediates: &[CertificateDer<'_>]) -> bool {
-        let (algorithms, usage) =
-            (provider().signature_verification_algorithms.all, KeyUsage::required_if_present(USAGE_DER));
+        let (algorithms, usage) = (
+            crypto_provider().signature_verification_algorithms.all,
+            KeyUsage::required_if_present(USAGE_DER),
+        );
         let is_valid = |parsed: EndEntityCert<'_>| {
             parsed
                 .verify_for_usage(
@@ -366,7 +372,7 @@ impl ClientCertVerifier for ClocklessVerifier {
 pub(crate) const FOREIGN_PREFIX: &str = "not signed by this side's CA: ";
 
 /// Detects a handshake that this side failed because of another cluster's certificate. QUIC carries the reason only as text.
-pub(crate) fn foreign(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
+pub(crate) fn foreign_cluster_error(error: &quinn::ConnectionError, ours: &Identity) -> Option<AdmitError> {
     let quinn::ConnectionError::TransportError(error) = error else { return None };
     let (_, name) = error.reason.split_once(FOREIGN_PREFIX)?;
     let (theirs, ours) = (name.parse::<Name>().ok()?.cluster, ours.cluster());
@@ -403,13 +409,13 @@ impl TimeProvider for FixedClock {
 }
 
 /// Prefers AES-128: it is the fastest of the three TLS 1.3 suites, and secure enough.
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     use ring::cipher_suite::{TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256};
     let cipher_suites = vec![TLS13_AES_128_GCM_SHA256, TLS13_CHACHA20_POLY1305_SHA256];
     Arc::new(CryptoProvider { cipher_suites, ..ring::default_provider() })
 }
 
-fn roots(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
+fn root_store(identity: &Identity) -> Result<Arc<RootCertStore>, TlsError> {
     let mut roots = RootCertStore::empty();
     identity.authorities().iter().try_for_each(|authority| roots.add(authority.clone()))?;
     Ok(Arc::new(roots))
@@ -450,7 +456,7 @@ pub(crate) fn widen_for_request(connection: &quinn::Connection, window: usize, l
     set_window(connection, window);
 }
 
-fn transport(limits: &Limits, keep_alive: Option<Duration>, local: bool) -> TransportConfig {
+fn transport_config(limits: &Limits, keep_alive: Option<Duration>, local: bool) -> TransportConfig {
     let mut config = TransportConfig::default();
     config
         // A client needs one.

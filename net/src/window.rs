@@ -22,7 +22,7 @@ const LONG_RTT: Duration = Duration::from_millis(1);
 const NARROWING_DELAY: Duration = Duration::from_secs(1);
 
 /// The part of the requests' credit that windows may hold. It leaves enough for any one connection's requests.
-pub(crate) fn share(limits: &Limits) -> usize {
+pub(crate) fn window_budget(limits: &Limits) -> usize {
     (limits.all_requests_credit / 2).min(limits.all_requests_credit.saturating_sub(limits.request_credit))
 }
 
@@ -114,19 +114,19 @@ mod tests {
     const RTT: Duration = Duration::from_millis(10);
     const FRAME: usize = 4_096;
 
-    struct Link {
+    struct SimulatedLink {
         window: ReceiveWindow,
         now: Instant,
     }
 
-    impl Link {
+    impl SimulatedLink {
         fn new(share: &Arc<Semaphore>, all: &Arc<Semaphore>) -> Self {
             let now = Instant::now();
             Self { window: ReceiveWindow::new(now, share.clone(), all.clone()), now }
         }
 
         /// Round trips in each of which the client sends `bytes`, or what its window allows. Returns the size after them.
-        fn carry(&mut self, round_trips: usize, rtt: Duration, bytes: usize) -> usize {
+        fn send_round_trips(&mut self, round_trips: usize, rtt: Duration, bytes: usize) -> usize {
             for _ in 0..round_trips {
                 self.now += rtt;
                 for _ in 0..bytes.min(self.window.size()) / FRAME {
@@ -143,7 +143,9 @@ mod tests {
 
     #[test]
     fn a_receive_window_grows_only_if_it_limits_a_client_on_a_high_latency_link() {
-        let size = |rtt, bytes| Link::new(&credit(WINDOW_MAX), &credit(WINDOW_MAX)).carry(4, rtt, bytes);
+        let size = |rtt, bytes| {
+            SimulatedLink::new(&credit(WINDOW_MAX), &credit(WINDOW_MAX)).send_round_trips(4, rtt, bytes)
+        };
         assert_eq!(size(RTT, usize::MAX), WINDOW_MAX);
         assert_eq!(size(50 * RTT, usize::MAX), WINDOW_MAX);
         assert_eq!(size(RTT, 2 * FRAME), WINDOW_MIN);
@@ -153,31 +155,35 @@ mod tests {
     #[test]
     fn all_receive_windows_together_stay_within_their_memory_budget() {
         let (share, all) = (credit(2 * WINDOW_MAX), credit(4 * WINDOW_MAX));
-        let mut links: Vec<_> = (0..4).map(|_| Link::new(&share, &all)).collect();
-        let sizes: Vec<_> = links.iter_mut().map(|link| link.carry(9, RTT, usize::MAX)).collect();
+        let mut links: Vec<_> = (0..4).map(|_| SimulatedLink::new(&share, &all)).collect();
+        let sizes: Vec<_> = links.iter_mut().map(|link| link.send_round_trips(9, RTT, usize::MAX)).collect();
         assert_eq!(sizes, [WINDOW_MAX, WINDOW_MAX, WINDOW_MIN, WINDOW_MIN]);
         assert_eq!(all.available_permits(), 4 * WINDOW_MAX - 2 * (WINDOW_MAX - WINDOW_MIN));
         links.remove(0);
-        assert_eq!(links[2].carry(9, RTT, usize::MAX), WINDOW_MAX, "a closed connection returns its credit");
+        assert_eq!(
+            links[2].send_round_trips(9, RTT, usize::MAX),
+            WINDOW_MAX,
+            "a closed connection returns its credit"
+        );
     }
 
     #[test]
     fn a_shrinking_receive_window_keeps_its_credit_until_the_excess_is_read() {
         let (share, all) = (credit(WINDOW_MAX), credit(WINDOW_MAX));
-        let mut link = Link::new(&share, &all);
-        link.carry(9, RTT, usize::MAX);
-        assert!((0..1_000).any(|_| link.carry(1, RTT, FRAME) == WINDOW_MIN));
+        let mut link = SimulatedLink::new(&share, &all);
+        link.send_round_trips(9, RTT, usize::MAX);
+        assert!((0..1_000).any(|_| link.send_round_trips(1, RTT, FRAME) == WINDOW_MIN));
         assert_eq!(link.window.grant_for(WINDOW_MAX), WINDOW_MIN);
-        link.carry((WINDOW_MAX - WINDOW_MIN) / FRAME - 1, RTT, FRAME);
+        link.send_round_trips((WINDOW_MAX - WINDOW_MIN) / FRAME - 1, RTT, FRAME);
         assert_eq!(share.available_permits(), WINDOW_MIN);
-        link.carry(1, RTT, FRAME);
+        link.send_round_trips(1, RTT, FRAME);
         assert_eq!([share.available_permits(), all.available_permits()], [WINDOW_MAX; 2]);
-        assert_eq!(link.carry(9, RTT, usize::MAX), WINDOW_MAX);
+        assert_eq!(link.send_round_trips(9, RTT, usize::MAX), WINDOW_MAX);
     }
 
     #[test]
     fn the_budget_for_receive_windows_leaves_credit_for_requests() {
-        assert_eq!(share(&Limits::default()), 32 << 20);
-        assert_eq!(share(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }), 1 << 20);
+        assert_eq!(window_budget(&Limits::default()), 32 << 20);
+        assert_eq!(window_budget(&Limits { all_requests_credit: 5 << 20, ..Limits::default() }), 1 << 20);
     }
 }

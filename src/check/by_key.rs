@@ -66,7 +66,7 @@ pub(super) struct PossibleValues {
 
 impl PossibleValues {
     /// Whether the log can have had this value.
-    pub(super) fn allows(&self, value: Content) -> bool {
+    pub(super) fn is_possible(&self, value: Content) -> bool {
         let beginning = self.prefixes.as_ref().and_then(|prefixes| prefixes.to(value.length()));
         let seen = self.seen.get(&value.length());
         beginning.is_none_or(|beginning| beginning == value) && seen.is_none_or(|seen| *seen == value)

@@ -34,7 +34,7 @@ impl Content {
 
     /// This content with `more` appended.
     #[must_use]
-    pub fn then(self, more: Self) -> Self {
+    pub fn followed_by(self, more: Self) -> Self {
         let shifted = multiply_mod_prime(self.fingerprint(), base_to_the_power(more.length));
         Self::new(self.length.saturating_add(more.length), add_mod_prime(shifted, more.fingerprint()))
     }
@@ -82,7 +82,7 @@ impl PrefixFingerprints {
         let mut so_far = Content::EMPTY;
         all.push(so_far);
         for byte in bytes {
-            so_far = so_far.then(Content::of(&[*byte]));
+            so_far = so_far.followed_by(Content::of(&[*byte]));
             all.push(so_far);
         }
         Self(all)
@@ -132,7 +132,7 @@ mod tests {
         let prefixes = PrefixFingerprints::of(&text);
         for cut in [0, 1, 2, 63, 64, 1_000, 2_999, 3_000] {
             let (front, back) = (Content::of(&text[..cut]), Content::of(&text[cut..]));
-            assert_eq!(front.then(back), whole, "cut at {cut}");
+            assert_eq!(front.followed_by(back), whole, "cut at {cut}");
             assert_eq!(whole.strip_prefix(front), Some(back), "cut at {cut}");
             assert_eq!(prefixes.to(cut as u32), Some(front));
             assert_eq!(prefixes.part(cut as u32, 3_000 - cut as u32), Some(back));

@@ -161,7 +161,7 @@ impl ResponseSearch<'_> {
     fn step(&self, state: State, operation: &Operation) -> Option<State> {
         state.step(operation).filter(|next| match (next, self.possible_values) {
             (State::Present { value, .. }, Some(possible_values)) => {
-                value.length() <= self.longest && possible_values.allows(*value)
+                value.length() <= self.longest && possible_values.is_possible(*value)
             }
             (State::Any | State::Absent(_) | State::Present { .. }, _) => true,
         })

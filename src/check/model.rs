@@ -125,7 +125,7 @@ impl State {
             (Call::Put(value) | Call::Compare { value, .. }, _) => value,
             (Call::Append(_), Self::Any) => return Self::Any,
             (Call::Append(more), Self::Absent(_)) => more,
-            (Call::Append(more), Self::Present { value, .. }) => value.then(more),
+            (Call::Append(more), Self::Present { value, .. }) => value.followed_by(more),
             (Call::Delete | Call::Get, _) => return self,
         };
         Self::Present { value, version }

@@ -35,7 +35,7 @@ pub(super) fn check(
         responses: 0,
         windows: Budget::default(),
     };
-    for (_, is_end, operation) in events(key_history) {
+    for (_, is_end, operation) in invocations_and_returns(key_history) {
         match is_end {
             false => search.on_invocation(operation),
             true if search.on_return(operation, findings) => {}
@@ -47,7 +47,7 @@ pub(super) fn check(
 }
 
 /// Events as (time, is a return, operation). An operation that returns just as another is invoked is concurrent with it.
-fn events<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, &'a Operation)> {
+fn invocations_and_returns<'a>(key_history: &KeyHistory<'a>) -> Vec<(u64, bool, &'a Operation)> {
     let mut events = Vec::with_capacity(key_history.operations.len() * 2);
     for operation in &key_history.operations {
         match operation.outcome {

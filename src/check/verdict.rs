@@ -29,7 +29,7 @@ pub struct Verdict {
 pub fn check(history: &History) -> Verdict {
     let mut verdict = Verdict { operations: history.len() as u64, ..Verdict::default() };
     witness::check_indexes(history, &mut verdict.witness);
-    for key_history in by_key::lanes(history) {
+    for key_history in by_key::split_by_key(history) {
         verdict.keys += 1;
         verdict.checks.ordered += u64::from(order::check(&key_history, &mut verdict.order));
         let possible_values = key_history.possible_values();

@@ -380,7 +380,7 @@ mod tests {
     #[test]
     fn an_invalid_history_line_is_reported_with_its_number_and_reason() {
         let good = line(&operation(Call::Delete, Outcome::Unknown), b"k", None);
-        for (bad, words) in [
+        for (bad, expected) in [
             ("{", "EOF"),
             ("[]", "invalid"),
             (&good.replace("\"client\":3,", ""), "missing field `client`"),
@@ -403,7 +403,7 @@ mod tests {
         ] {
             let error = read(format!("{good}\n\n{bad}\n").as_bytes()).map(|history| history.len());
             let error = error.expect_err(bad).to_string();
-            assert!(error.starts_with("line 3: ") && error.contains(words), "{bad}: {error}");
+            assert!(error.starts_with("line 3: ") && error.contains(expected), "{bad}: {error}");
         }
     }
 

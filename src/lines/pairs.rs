@@ -53,7 +53,7 @@ pub struct Pair {
 
 /// Whether a file that starts with `head` is meant to be in this format: its first line has a key or a value, or is a trailer. A
 /// pair spread over several lines also counts, so that it is refused rather than imported as one pair per field.
-pub fn begins(head: &[u8]) -> bool {
+pub fn starts_like_export(head: &[u8]) -> bool {
     let head = String::from_utf8_lossy(strip_byte_order_mark(1, head));
     let Some(members) = head.trim_start().strip_prefix('{') else { return false };
     let line = members.lines().next().unwrap_or_default();

@@ -207,8 +207,8 @@ mod tests {
         let check = |text: &str, message: &str| {
             let error =
                 read(format!("{{\"do\":\"delete\",\"key\":\"k\"}}\n\n{text}\n").as_bytes(), 2).unwrap_err();
-            let said = error.to_string();
-            assert!(said.starts_with("line 3: ") && said.contains(message), "{text}: {said}");
+            let reported = error.to_string();
+            assert!(reported.starts_with("line 3: ") && reported.contains(message), "{text}: {reported}");
         };
         check("{", "EOF");
         check("{}", "has no `key`");

@@ -180,7 +180,7 @@ impl Core {
 
     /// Whether this node alone is a quorum.
     pub(super) fn is_quorum_alone(&self) -> bool {
-        self.configuration().agrees(|incarnation| incarnation.id == self.config.id)
+        self.configuration().is_quorum(|incarnation| incarnation.id == self.config.id)
     }
 
     /// All other nodes in the newest configuration.
@@ -255,7 +255,7 @@ impl Core {
 
     /// Whether the startup check is over, and this log is as up to date as any log seen in it.
     pub(super) fn has_passed_startup_check(&self) -> bool {
-        !self.is_in_startup_check() && self.supports(self.log.last())
+        !self.is_in_startup_check() && self.covers_longest_log(self.log.last())
     }
 
     /// A candidate must be able to make its vote durable, and a leader its log.
@@ -456,7 +456,7 @@ impl Core {
         assert!(last.index >= self.committed, "truncating to {last}, below the commit at {}", self.committed);
         self.log.truncate(last.index);
         self.configurations.truncate(last.index);
-        self.disk.truncated(last);
+        self.disk.on_truncated(last);
         self.withdraw_acks_above(last.index);
         self.report_truncation_from(last.index.next());
     }

@@ -149,7 +149,7 @@ impl Disk {
     }
 
     /// The log now ends at `last`.
-    pub(super) fn truncated(&mut self, last: Position) {
+    pub(super) fn on_truncated(&mut self, last: Position) {
         if last.index < self.submitted {
             self.truncate = Some(last);
             self.submitted = last.index;

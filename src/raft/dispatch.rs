@@ -133,7 +133,7 @@ impl Raft {
     /// Whether a log that ends in `last` is at least as up to date as ours (Raft paper 5.4.1): by term first, then by length.
     fn is_up_to_date(&self, last: Position) -> bool {
         let ours = self.core.log.last();
-        (last.term, last.index) >= (ours.term, ours.index) && self.core.supports(last)
+        (last.term, last.index) >= (ours.term, ours.index) && self.core.covers_longest_log(last)
     }
 
     fn on_pre_vote(&mut self, from: NodeId, term: Term, last: Position) -> Next {

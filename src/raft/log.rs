@@ -232,7 +232,7 @@ impl Log {
     }
 
     /// Returns the index up to which no entry will be read back from disk any more.
-    pub(super) fn forget(&mut self) -> Index {
+    pub(super) fn forget_evicted(&mut self) -> Index {
         let unused = self.awaited.map_or(self.snapshot, |awaited| awaited.prev().min(self.snapshot));
         self.forgotten = self.forgotten.max(unused).max(self.base.index);
         self.forgotten

@@ -558,7 +558,7 @@ impl Raft {
 
     /// Returns the index up to which no entry will be read back any more, so that its segments can be deleted.
     pub fn forget_evicted(&mut self) -> Index {
-        self.core.log.forget()
+        self.core.log.forget_evicted()
     }
 
     /// Frees disk space by releasing the entries below the snapshot that were kept for followers.

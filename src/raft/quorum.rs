@@ -6,13 +6,13 @@ pub(super) fn majority(voters: usize) -> usize {
 }
 
 /// Whether a majority says yes; every voter's answer must be given, our own included.
-pub(super) fn agrees(answers: impl Iterator<Item = bool>) -> bool {
+pub(super) fn has_majority(answers: impl Iterator<Item = bool>) -> bool {
     let (voters, yes) = answers.fold((0, 0), |(voters, yes), answer| (voters + 1, yes + usize::from(answer)));
     yes >= majority(voters)
 }
 
 /// The highest value that a majority has reached; every voter's value must be given, its own included.
-pub(super) fn reached<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
+pub(super) fn majority_value<T: Ord + Copy + Default>(mut values: Vec<T>) -> T {
     values.sort_unstable_by(|a, b| b.cmp(a));
     majority(values.len()).checked_sub(1).and_then(|at| values.get(at)).copied().unwrap_or_default()
 }
@@ -33,7 +33,8 @@ mod tests {
 
     #[test]
     fn the_value_reached_by_a_majority_is_the_lower_median() {
-        let check = |values: &[u64], expected| assert_eq!(reached(values.to_vec()), expected, "{values:?}");
+        let check =
+            |values: &[u64], expected| assert_eq!(majority_value(values.to_vec()), expected, "{values:?}");
         check(&[], 0);
         check(&[7], 7);
         check(&[9, 4], 4);

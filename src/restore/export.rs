@@ -31,7 +31,7 @@ pub fn look_past_damage(
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
     let reading = ReadOptions { passes_damage: true, ..ReadOptions::new(Reporter::to(progress)) };
-    Ok(Found(recovered::gather(&OsFs, &[dir.into()], &reading)?, OsFs))
+    Ok(Found(recovered::recover_from_sources(&OsFs, &[dir.into()], &reading)?, OsFs))
 }
 
 impl Found {

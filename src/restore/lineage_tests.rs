@@ -181,7 +181,7 @@ impl Sources {
 
     /// The sources give this result, in the order given and in reverse.
     #[track_caller]
-    fn check(&self, names: &[&str], expected: Verdict) {
+    fn check(&self, names: &[&str], expected: ExpectedRestore) {
         for names in [names.to_vec(), names.iter().rev().copied().collect()] {
             let verdict = match self.look(&names) {
                 Ok(found) => Restores(found.pairs(), found.cluster_id()),
@@ -197,7 +197,7 @@ impl Sources {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Verdict {
+enum ExpectedRestore {
     /// The restore succeeds: the number of pairs restored, and the id of their cluster.
     Restores(u64, Option<ClusterUuid>),
     OtherCluster,
@@ -205,7 +205,7 @@ enum Verdict {
     Unidentified,
     NoBeginning,
 }
-use Verdict::*;
+use ExpectedRestore::*;
 
 fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(file).unwrap();
@@ -213,7 +213,7 @@ fn edit(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     fs::write(file, bytes).unwrap();
 }
 
-fn cut(file: &Path) {
+fn truncate_file(file: &Path) {
     edit(file, |bytes| bytes.truncate(bytes.len() - 100));
 }
 
@@ -254,7 +254,7 @@ fn a_corrupt_or_truncated_snapshot_still_identifies_its_cluster() {
     sources.backup("x", &Log::new(2).id(X).puts("x", 15));
     let y = Log::new(2).id(Y).puts("y", 30);
     edit(&sources.compacted("corrupt", &y, 12), |bytes| bytes[400] ^= 1);
-    cut(&sources.backup("cut", &y));
+    truncate_file(&sources.backup("cut", &y));
     sources.check(&["x", "corrupt"], OtherCluster);
     sources.check(&["x", "cut"], OtherCluster);
     sources.backup("y", &y.up_to(14));
@@ -413,7 +413,7 @@ fn a_restore_reports_the_sources_that_reach_beyond_its_result() {
     sources.dir("long", &log);
     sources.dir("newer", &log.up_to(6).term(3));
     sources.dir("short", &log.up_to(6));
-    cut(&sources.backup("cut", &log));
+    truncate_file(&sources.backup("cut", &log));
     let below = |names: &[&str]| -> Vec<PathBuf> {
         sources.look(names).unwrap().ends_below().iter().map(|source| source.path.clone()).collect()
     };

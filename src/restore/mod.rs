@@ -274,13 +274,16 @@ pub fn look_with_progress(
     sources: &[PathBuf],
     progress: impl Fn(Progress) + Send + Sync + 'static,
 ) -> Result<Found, RestoreError> {
-    Ok(Found(recovered::gather(&OsFs, sources, &ReadOptions::new(Reporter::to(progress)))?, OsFs))
+    Ok(Found(
+        recovered::recover_from_sources(&OsFs, sources, &ReadOptions::new(Reporter::to(progress)))?,
+        OsFs,
+    ))
 }
 
 /// As [`look`], on the given file system.
 #[doc(hidden)]
 pub fn look_on<F: Fs>(fs: F, sources: &[PathBuf]) -> Result<Found<F>, RestoreError> {
-    Ok(Found(recovered::gather(&fs, sources, &ReadOptions::new(Reporter::default()))?, fs))
+    Ok(Found(recovered::recover_from_sources(&fs, sources, &ReadOptions::new(Reporter::default()))?, fs))
 }
 
 /// The folders `damaged` in the data directories among `sources` that are not sources themselves. A node quarantines a corrupt
@@ -320,7 +323,7 @@ impl<F: Fs> Found<F> {
     /// [`RestoreError::Snapshot`]: a source can no longer be read. [`RestoreError::Source`]: that copy has no room.
     pub fn scan(&self, scan: &Scan) -> Result<Page, RestoreError> {
         let copied = self.0.in_file.as_ref().map(in_file::SnapshotInFile::map).transpose()?;
-        copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::unread)
+        copied.as_ref().unwrap_or(&self.0.map).scan(scan).map_err(snapshot::table_read_error)
     }
 
     /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.

@@ -9,7 +9,7 @@ use raftmap_storage::table::{Part, Record, Remnant, TableError, successor};
 use raftmap_storage::types::Entry;
 
 use super::export::Exported;
-use super::snapshot::unread;
+use super::snapshot::table_read_error;
 use super::{RestoreError, source};
 use crate::kv::{Command, LogTime, Proposal, Request, StateMachine, Step};
 
@@ -37,7 +37,7 @@ impl PastDamage {
                 applied => return applied.map(|_| *map = after),
             }
         }
-        for (position, Proposal { at, request }) in source::proposals(map, entry)? {
+        for (position, Proposal { at, request }) in source::decode_proposals(map, entry)? {
             self.log_time = self.log_time.max(at);
             let keys = keys_of(&request, position.index.0);
             let Some(keys) = keys else {
@@ -60,7 +60,7 @@ impl PastDamage {
         }
         let mut map = map.clone();
         map.freeze();
-        let mut inputs = inputs(&map).map_err(table_read_error)?;
+        let mut inputs = layer_inputs(&map).map_err(table_read_error)?;
         let mut last: Option<Bytes> = None;
         while let Some(at) =
             (0..inputs.len()).filter_map(|at| Some((inputs[at].rank()?, at))).min().map(|(_, at)| at)
@@ -158,7 +158,7 @@ impl Input<'_> {
 }
 
 /// The inputs of a map whose tree is empty.
-fn inputs(map: &StateMachine) -> Result<Vec<Input<'_>>, TableError> {
+fn layer_inputs(map: &StateMachine) -> Result<Vec<Input<'_>>, TableError> {
     let mut inputs = Vec::new();
     for part in [Part::Pairs, Part::Tombstones] {
         let frozen = map.frozen().into_iter().flat_map(|frozen| frozen.records());

@@ -191,7 +191,7 @@ fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreErro
 
 /// Applies the next entry to the map. Returns the configuration, if the entry is one.
 pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Configuration>, RestoreError> {
-    for (position, proposal) in proposals(map, entry)? {
+    for (position, proposal) in decode_proposals(map, entry)? {
         map.apply(position, proposal).map_err(table_read_error)?;
     }
     if map.applied() != entry.position {
@@ -205,7 +205,7 @@ pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Conf
 }
 
 /// The proposals in the map's next entry. Raft's own entries have none.
-pub(super) fn proposals(
+pub(super) fn decode_proposals(
     map: &StateMachine,
     entry: &Entry,
 ) -> Result<Vec<(Position, Proposal)>, RestoreError> {

@@ -5,7 +5,7 @@ use std::fs;
 use raftmap_storage::model::Random;
 use raftmap_storage::table::{BlockCache, TableDir, TableName};
 
-use super::tests::{CLUSTER, LAST, agreed, all, maps, write};
+use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
 use crate::kv::{Limits, StateMachine};
 use crate::node::replica::Input;
@@ -31,7 +31,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
     for (end, number) in ENDS.into_iter().zip(10_000..) {
         map = map.blocking();
         for index in map.applied().index.0 + 1..=end {
-            source::apply(&mut map, &agreed(index)).unwrap();
+            source::apply(&mut map, &committed_entry(index)).unwrap();
         }
         map.freeze();
         let target = jobs::Target { fs: &OsFs, dir: &dir, cluster: CLUSTER, guard: None };
@@ -71,17 +71,20 @@ fn backup(dir: &Path, map: &StateMachine) -> PathBuf {
 
 #[test]
 fn a_directory_with_tables_is_restored_with_the_log_above_them() {
-    let (agreed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
+    let (committed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
     let found = look(&[member(temp.path(), 1)]).unwrap();
     assert!(found.0.map.has_tables() && found.sources()[0].damage.is_none());
-    assert_eq!(found.0.map.digest().unwrap(), agreed.digest().unwrap());
+    assert_eq!(found.0.map.digest().unwrap(), committed.digest().unwrap());
     found.restore_alone(temp.path().join("new"), AcceptLostWrites).unwrap();
-    assert_eq!(look(&[temp.path().join("new")]).unwrap().scan(&all()).unwrap(), agreed.scan(&all()).unwrap());
+    assert_eq!(
+        look(&[temp.path().join("new")]).unwrap().scan(&all()).unwrap(),
+        committed.scan(&all()).unwrap()
+    );
 }
 
 #[test]
 fn a_damaged_missing_or_foreign_table_is_reported_and_another_source_gives_its_pairs() {
-    let (agreed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
+    let (committed, temp) = (&maps()[&LAST], tempfile::tempdir().unwrap());
     let sound = member(temp.path(), 3);
     type Harm<'a> = &'a dyn Fn(&Path);
     let harms: [(&str, Harm<'_>); 3] = [
@@ -89,19 +92,19 @@ fn a_damaged_missing_or_foreign_table_is_reported_and_another_source_gives_its_p
         ("missing", &|table| fs::remove_file(table).unwrap()),
         ("another data directory", &|table| _ = fs::copy(middle_table(&sound), table).unwrap()),
     ];
-    for (words, harm) in harms {
-        let harmed = member(&temp.path().join(words.len().to_string()), 1);
+    for (expected, harm) in harms {
+        let harmed = member(&temp.path().join(expected.len().to_string()), 1);
         harm(&middle_table(&harmed));
         let Err(OpenError::Damaged(damage)) = raftmap_storage::verify(OsFs, &harmed, drop) else {
-            panic!("{words}")
+            panic!("{expected}")
         };
-        assert!(damage.path == middle_table(&harmed) && damage.what.contains(words), "{damage}");
+        assert!(damage.path == middle_table(&harmed) && damage.what.contains(expected), "{damage}");
 
-        assert!(matches!(look(std::slice::from_ref(&harmed)), Err(RestoreError::NoBeginning)), "{words}");
+        assert!(matches!(look(std::slice::from_ref(&harmed)), Err(RestoreError::NoBeginning)), "{expected}");
         let found = look(&[harmed, sound.clone()]).unwrap();
         let damage = found.sources()[0].damage.as_ref().unwrap();
-        assert!(damage.contains("table-") && damage.contains(words), "{damage}");
-        assert_eq!(found.0.map.digest().unwrap(), agreed.digest().unwrap());
+        assert!(damage.contains("table-") && damage.contains(expected), "{damage}");
+        assert_eq!(found.0.map.digest().unwrap(), committed.digest().unwrap());
     }
 }
 
@@ -120,7 +123,7 @@ fn a_table_that_fails_after_it_was_verified_fails_the_scan_and_the_restore() {
 fn a_restore_reads_tables_without_their_log_but_refuses_their_snapshot_file_alone() {
     let temp = tempfile::tempdir().unwrap();
     let dir = member(temp.path(), 1);
-    let snapshot = dir.join(raftmap_storage::snapshot::file_name(agreed(ENDS[2]).position));
+    let snapshot = dir.join(raftmap_storage::snapshot::file_name(committed_entry(ENDS[2]).position));
     assert!(matches!(look(&[snapshot]), Err(RestoreError::NeedsTables { .. })));
     for path in fs::read_dir(&dir).unwrap().map(|file| file.unwrap().path()) {
         if path.ends_with("NODE") || path.extension().is_some_and(|extension| extension == "wal") {
@@ -132,7 +135,7 @@ fn a_restore_reads_tables_without_their_log_but_refuses_their_snapshot_file_alon
 
 fn look_as_large(sources: &[PathBuf], progress: Reporter) -> Found {
     Found(
-        recovered::gather(
+        recovered::recover_from_sources(
             &OsFs,
             sources,
             &ReadOptions { is_loaded: |_| false, ..ReadOptions::new(progress) },
@@ -181,7 +184,7 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
 fn a_restore_detects_a_backup_that_diverges_from_a_directory_with_tables() {
     let temp = tempfile::tempdir().unwrap();
     let mut other = maps()[&100].clone();
-    other.pass_to(agreed(140).position);
+    other.pass_to(committed_entry(140).position);
     let refused = look(&[member(temp.path(), 1), backup(temp.path(), &other)]).unwrap_err();
     assert!(matches!(refused, RestoreError::Diverged { index: 140, .. }), "{refused}");
 }

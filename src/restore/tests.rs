@@ -18,7 +18,7 @@ pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(super) const LAST: u64 = 150;
 
 /// The committed entry at `index`. Terms rise with the index, and are even.
-pub(super) fn agreed(index: u64) -> Entry {
+pub(super) fn committed_entry(index: u64) -> Entry {
     let term = 2 + index / 10 * 2;
     let payload = match index {
         1 => {
@@ -49,7 +49,7 @@ fn command(request: Request) -> bytes::Bytes {
 pub(super) fn maps() -> BTreeMap<u64, StateMachine> {
     let mut map = StateMachine::new(Limits::default());
     let after = |index| {
-        let entry = agreed(index);
+        let entry = committed_entry(index);
         match entry::command_body(&entry.payload) {
             Some(body) => {
                 _ = map.apply(entry.position, Proposal::decode(&body, map.limits()).unwrap()).unwrap()
@@ -73,10 +73,10 @@ pub(super) fn write(wal: &mut Wal<OsFs>, random: &mut Random, last: u64) {
     };
     while at < last {
         let next = last.min(at + 1 + random.below(20));
-        push(wal, None, (at + 1..=next).map(agreed).collect());
+        push(wal, None, (at + 1..=next).map(committed_entry).collect());
         at = next;
         if random.below(4) == 0 && at < last {
-            let end = agreed(at).position;
+            let end = committed_entry(at).position;
             let stale = (at + 1..=at + 1 + random.below(20))
                 .map(|index| Entry::new(Position::new(index, end.term.0 + 1), entry::no_op()));
             push(wal, None, stale.collect());
@@ -138,7 +138,7 @@ fn a_restore_from_damaged_logs_yields_only_committed_state() {
         };
         let (index, applied) = (found.index(), found.0.map.applied());
         assert!(all_damaged || index == LAST, "seed {seed}: up to {index}");
-        if applied != agreed(index).position {
+        if applied != committed_entry(index).position {
             // The end of every log is lost, and with it the entry that replaced this one.
             assert!(applied.term.0 % 2 == 1, "seed {seed}: {applied}");
             continue;
@@ -165,9 +165,10 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         let stale = (6..=15).map(|index| Entry::new(Position::new(index, 3), entry::no_op()));
-        let entries = (1..=5).map(agreed).chain(stale).collect();
+        let entries = (1..=5).map(committed_entry).chain(stale).collect();
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
-        let (truncate, entries) = (Some(agreed(5).position), (6..=20).map(agreed).collect());
+        let (truncate, entries) =
+            (Some(committed_entry(5).position), (6..=20).map(committed_entry).collect());
         wal.push(2, Batch { truncate, entries, ..Batch::default() }).unwrap();
         open::settle(&mut wal).unwrap();
     }
@@ -189,15 +190,15 @@ fn a_restore_ignores_overwritten_entries_whose_truncation_record_is_lost() {
 }
 
 /// The writes from `first` to `last`, which are of one term, as one entry.
-fn agreed_span(first: u64, last: u64) -> Entry {
+fn committed_span(first: u64, last: u64) -> Entry {
     let mut span = crate::kv::SpanBuilder::default();
-    for entry in (first..=last).map(agreed) {
+    for entry in (first..=last).map(committed_entry) {
         let proposal = Proposal::decode(&entry.payload[1..], &Limits::default()).unwrap();
         let Request::Write { owner, write } = proposal.request else { panic!("{proposal:?}") };
         let operation = crate::kv::Operation::Command((&write.command).into());
         span.push(proposal.at, crate::kv::WriteRef { owner, id: write.id, operation });
     }
-    Entry::new(agreed(last).position, entry::span_of(span.count(), span.bytes()))
+    Entry::new(committed_entry(last).position, entry::span_of(span.count(), span.bytes()))
 }
 
 #[test]
@@ -209,8 +210,8 @@ fn a_corrupt_span_is_taken_from_another_log_or_is_missing_from_its_first_index()
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, dir, identity, options).unwrap();
         wal.allow_spans(entry::span);
-        let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| agreed_span(first, last));
-        let entries = (1..=2).map(agreed).chain(spans).collect();
+        let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
+        let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
         open::settle(&mut wal).unwrap();
@@ -238,8 +239,8 @@ fn a_restore_ends_before_the_first_index_of_a_span_whose_header_is_lost() {
         let options = Options { segment_bytes: 8192, payload_max: 1_000, spares: 1, batch_bytes: 4096 };
         let (mut wal, _) = raftmap_storage::open(OsFs, temp.path(), identity, options).unwrap();
         wal.allow_spans(entry::span);
-        let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| agreed_span(first, last));
-        let entries = (1..=2).map(agreed).chain(spans).collect();
+        let spans = [(3, 9), (10, 14), (15, 19), (20, 22)].map(|(first, last)| committed_span(first, last));
+        let entries = (1..=2).map(committed_entry).chain(spans).collect();
         let hard_state = Some(HardState { term: Term(20), vote: None });
         wal.push(1, Batch { hard_state, entries, ..Batch::default() }).unwrap();
         open::settle(&mut wal).unwrap();
@@ -266,7 +267,7 @@ fn a_restore_refuses_a_backup_of_a_later_format_instead_of_skipping_it() {
     let (maps, temp) = (maps(), tempfile::tempdir().unwrap());
     member(&temp.path().join("1"), 1, &mut Random::new(1), LAST, &maps);
     let membership = Configuration::first(&[NodeId(1)].into()).membership();
-    let header = Header { position: agreed(LAST).position, cluster: CLUSTER, membership };
+    let header = Header { position: committed_entry(LAST).position, cluster: CLUSTER, membership };
     let mut writer = Writer::create(OsFs, temp.path(), header).unwrap();
     writer.write(&[200; 100]).unwrap();
     let backup = temp.path().join(file_name(writer.publish().unwrap().position));

@@ -212,14 +212,14 @@ mod tests {
 
     /// A file that is interrupted at every other call, and otherwise transfers one byte.
     #[derive(Default)]
-    struct Restless {
+    struct InterruptingFile {
         calls: AtomicU32,
         bytes: Mutex<Vec<u8>>,
         full: bool,
     }
 
-    impl Restless {
-        fn turn(&self) -> io::Result<()> {
+    impl InterruptingFile {
+        fn interrupt_every_other_call(&self) -> io::Result<()> {
             if self.calls.fetch_add(1, Ordering::Relaxed).is_multiple_of(2) {
                 Err(io::ErrorKind::Interrupted.into())
             } else {
@@ -228,13 +228,13 @@ mod tests {
         }
     }
 
-    impl File for Restless {
+    impl File for InterruptingFile {
         fn len(&self) -> io::Result<u64> {
             Ok(self.bytes.lock().unwrap().len() as u64)
         }
 
         fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-            self.turn()?;
+            self.interrupt_every_other_call()?;
             let bytes = self.bytes.lock().unwrap();
             let Some(byte) = bytes.get(offset as usize) else { return Ok(0) };
             buf[0] = *byte;
@@ -242,7 +242,7 @@ mod tests {
         }
 
         fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
-            self.turn()?;
+            self.interrupt_every_other_call()?;
             if self.full {
                 return Ok(0);
             }
@@ -262,7 +262,7 @@ mod tests {
 
     #[test]
     fn interrupted_and_short_reads_and_writes_are_resumed() {
-        let file = Restless::default();
+        let file = InterruptingFile::default();
         write_all_at(&file, b"whole", 0).unwrap();
         let mut read = [0; 5];
         read_exact_at(&file, &mut read, 0).unwrap();
@@ -272,7 +272,7 @@ mod tests {
 
     #[test]
     fn a_read_or_write_of_zero_bytes_is_an_error() {
-        let file = Restless { full: true, ..Restless::default() };
+        let file = InterruptingFile { full: true, ..InterruptingFile::default() };
         assert_eq!(write_all_at(&file, b"x", 0).unwrap_err().kind(), io::ErrorKind::WriteZero);
         assert_eq!(read_exact_at(&file, &mut [0], 0).unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
     }

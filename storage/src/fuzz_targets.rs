@@ -42,7 +42,7 @@ pub fn record(data: &[u8]) {
     record::highest_durable_lsn(&seed, file, offset);
     // Few inputs have valid checksums, so test again with the checksums fixed.
     let mut sealed = file.to_vec();
-    if seal_frame(&seed, &mut sealed, offset) {
+    if fix_frame_checksums(&seed, &mut sealed, offset) {
         let Found::Valid(frame) = record::read(&seed, &sealed, offset) else {
             panic!("a sealed frame is not valid");
         };
@@ -55,15 +55,19 @@ pub fn record(data: &[u8]) {
 
 fn check_frame(seed: &ChecksumSeed, file: &[u8], offset: u64) {
     let Found::Valid(frame) = record::read(seed, file, offset) else { return };
-    let Ok(said) = frame.record() else { return };
+    let Ok(record_read) = frame.record() else { return };
     let mut again = Vec::new();
-    record::encode(&said, frame.durable, seed, offset, &mut again);
+    record::encode(&record_read, frame.durable, seed, offset, &mut again);
     let start = offset as usize;
-    assert_eq!(file.get(start..start + again.len()), Some(&again[..]), "{said:?} has another encoding");
+    assert_eq!(
+        file.get(start..start + again.len()),
+        Some(&again[..]),
+        "{record_read:?} has another encoding"
+    );
 }
 
 /// Turns the bytes at `offset` into a frame with valid checksums. Kind, span, index, term and payload stay unchanged.
-fn seal_frame(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
+fn fix_frame_checksums(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
     const HEADER: usize = FRAME_HEADER as usize;
     let Some(frame) = file.get_mut(offset as usize..).filter(|frame| frame.len() >= HEADER) else {
         return false;
@@ -100,27 +104,27 @@ fn seal_frame(seed: &ChecksumSeed, file: &mut [u8], offset: u64) -> bool {
 pub fn wal_open(data: &[u8]) -> u64 {
     let Some((&first, rest)) = data.split_first() else { return 0 };
     let (fs, damaged) = match first {
-        128.. if first % 2 == 1 => (raw(rest), None),
+        128.. if first % 2 == 1 => (raw_directory(rest), None),
         _ => {
             let templates = templates();
             let template = &templates[usize::from(first) % templates.len()];
             let (fs, steps) = (template.fs.kill(), rest.as_chunks::<8>().0);
             let steps = &steps[..steps.len().min(64)];
-            steps.iter().for_each(|step| edit(&fs, step));
-            let forged = steps.iter().any(|[what, ..]| FORGING.contains(&(what % EDITS)));
+            steps.iter().for_each(|step| apply_edit(&fs, step));
+            let forged = steps.iter().any(|[kind, ..]| FORGING.contains(&(kind % EDITS)));
             (fs, (!forged).then_some(template))
         }
     };
     let size = fs.used();
-    let proven = damaged.map(|template| template.proven(&fs)).unwrap_or_default();
+    let proven = damaged.map(|template| template.proven_durable(&fs)).unwrap_or_default();
     check_salvage(&fs, damaged);
     let checked = verify(fs.kill(), dir(), |_| ());
-    let once = open_and_tell(&fs);
-    let again = open_and_tell(&fs.kill());
+    let once = open_and_read(&fs);
+    let again = open_and_read(&fs.kill());
     assert_eq!(once, again, "a second open finds another state");
     assert_eq!(
         once.is_ok(),
-        open_and_tell(&fs.cut(Cut::LoseAll)).is_ok(),
+        open_and_read(&fs.cut(Cut::LoseAll)).is_ok(),
         "a power cut has changed the opened state"
     );
     if let Ok((_, _, snapshot, entries)) = &once {
@@ -129,10 +133,10 @@ pub fn wal_open(data: &[u8]) -> u64 {
         assert!(lost.is_none(), "{:?} is lost, although an intact frame proves that it was synced", lost);
     }
     match (checked, &once) {
-        (Ok(sound), Ok(told)) => {
+        (Ok(sound), Ok(opened)) => {
             assert_eq!(
                 (sound.hard_state, sound.last, sound.snapshot),
-                (told.0, told.1, told.2),
+                (opened.0, opened.1, opened.2),
                 "the offline check finds another log"
             );
         }
@@ -143,7 +147,7 @@ pub fn wal_open(data: &[u8]) -> u64 {
             assert!(refused.contains(&*dir().to_string_lossy()), "the error lacks the location: {refused}");
         }
         // The directory is empty or its creation was interrupted: opening creates the log.
-        (Err(_), Ok(told)) => assert_eq!(told.1, Position::ZERO, "refused offline, opened with entries"),
+        (Err(_), Ok(opened)) => assert_eq!(opened.1, Position::ZERO, "refused offline, opened with entries"),
         (Ok(_), Err(refused)) => panic!("passes the offline check, but does not open: {refused}"),
     }
     size
@@ -173,9 +177,9 @@ pub fn memory_bound(directory: u64) -> u64 {
     32 * directory + 8 * 1024 * 1024
 }
 
-type Told = (HardState, Position, Option<crate::types::SnapshotId>, Vec<Entry>);
+type OpenedState = (HardState, Position, Option<crate::types::SnapshotId>, Vec<Entry>);
 
-fn open_and_tell(fs: &ModelFs) -> Result<Told, String> {
+fn open_and_read(fs: &ModelFs) -> Result<OpenedState, String> {
     let (wal, recovered, kept) =
         open_keeping(fs.clone(), dir(), identity(), options(), KEEP).map_err(|error| error.to_string())?;
     drop(wal);
@@ -218,7 +222,7 @@ fn options() -> Options {
 }
 
 /// The names that files in a directory may have.
-fn name(number: u8) -> PathBuf {
+fn file_name_for(number: u8) -> PathBuf {
     dir().join(match number % 12 {
         0 => "NODE".to_owned(),
         1..=6 => segment::file_name(SegmentId(u64::from(number % 12))),
@@ -231,12 +235,12 @@ fn name(number: u8) -> PathBuf {
 }
 
 /// An empty directory and files: name number, length (2 bytes), content; and so on.
-fn raw(mut data: &[u8]) -> ModelFs {
+fn raw_directory(mut data: &[u8]) -> ModelFs {
     let fs = ModelFs::new(1);
     while let Some(([number, low, high], rest)) = data.split_first_chunk::<3>() {
         let length = usize::from(u16::from_le_bytes([*low, *high])).min(rest.len());
         let (content, later) = rest.split_at(length);
-        fs.put(&name(*number), content.to_vec());
+        fs.put(&file_name_for(*number), content.to_vec());
         data = later;
     }
     fs
@@ -247,22 +251,22 @@ const EDITS: u8 = 10;
 const FORGING: [u8; 2] = [8, 9];
 
 /// One edit: what (1 byte), name number (1), value (2), offset (4).
-fn edit(fs: &ModelFs, step: &[u8; 8]) {
-    let [what, number, low, high, at @ ..] = *step;
-    let (path, value) = (name(number), u16::from_le_bytes([low, high]));
+fn apply_edit(fs: &ModelFs, step: &[u8; 8]) {
+    let [kind, number, low, high, at @ ..] = *step;
+    let (path, value) = (file_name_for(number), u16::from_le_bytes([low, high]));
     let offset = u32::from_le_bytes(at) as usize;
     let Some(bytes) = fs.peek(&path) else { return };
     let offset = offset % (bytes.len() + 1);
-    match what % EDITS {
+    match kind % EDITS {
         0 => drop(fs.flip(&path, offset, low)),
         1 => change(fs, &path, |bytes| put(bytes, offset, &[low])),
         2 => change(fs, &path, |bytes| put(bytes, offset, &value.to_le_bytes())),
         3 => change(fs, &path, |bytes| bytes.truncate(offset)),
         4 => change(fs, &path, |bytes| bytes.resize(bytes.len() + usize::from(value), 0)),
         5 => fs.delete(&path),
-        6 => fs.put(&name(low), bytes),
+        6 => fs.put(&file_name_for(low), bytes),
         7 => change(fs, &path, |bytes| put(bytes, offset, &vec![0; usize::from(value)])),
-        8 => change(fs, &path, |bytes| seal_in_place(bytes, offset as u64 / 8 * 8)),
+        8 => change(fs, &path, |bytes| fix_checksums_in_segment(bytes, offset as u64 / 8 * 8)),
         _ => change(fs, &path, |bytes| {
             let crc = bytes.get(..60).map(crc32fast::hash).unwrap_or_default();
             put(bytes, 60, &crc.to_le_bytes());
@@ -283,9 +287,9 @@ fn put(bytes: &mut [u8], offset: usize, new: &[u8]) {
     there[..length].copy_from_slice(&new[..length]);
 }
 
-fn seal_in_place(bytes: &mut [u8], offset: u64) {
+fn fix_checksums_in_segment(bytes: &mut [u8], offset: u64) {
     if let Ok(header) = Header::decode(bytes.get(..segment::HEADER_LEN as usize).unwrap_or_default()) {
-        seal_frame(&ChecksumSeed::new(&header), bytes, offset);
+        fix_frame_checksums(&ChecksumSeed::new(&header), bytes, offset);
     }
 }
 
@@ -302,11 +306,11 @@ fn templates() -> &'static [Template] {
 struct Template {
     fs: ModelFs,
     entries: Vec<Entry>,
-    frames: Vec<Stands>,
+    frames: Vec<LocatedFrame>,
 }
 
 /// A frame and its location.
-struct Stands {
+struct LocatedFrame {
     at: Lsn,
     bytes: Vec<u8>,
     /// The entry it refers to.
@@ -320,17 +324,17 @@ impl Template {
         let show = |line| {
             if let DumpLine::Frame { at, position, payload_len, durable, .. } = line {
                 let bytes = bytes_at(&fs, at, frame_len(payload_len)).unwrap_or_default();
-                frames.push(Stands { at, bytes, position, durable });
+                frames.push(LocatedFrame { at, bytes, position, durable });
             }
         };
         assert!(dump(fs.kill(), dir(), show).is_ok(), "a template log is intact");
-        let entries = open_and_tell(&fs.kill()).map_or_else(|error| panic!("{error}"), |told| told.3);
+        let entries = open_and_read(&fs.kill()).map_or_else(|error| panic!("{error}"), |opened| opened.3);
         Self { fs, entries, frames }
     }
 
     /// The entries that a frame which is still intact in `fs` proves durable.
-    fn proven(&self, fs: &ModelFs) -> Vec<&Entry> {
-        let intact = |frame: &&Stands| {
+    fn proven_durable(&self, fs: &ModelFs) -> Vec<&Entry> {
+        let intact = |frame: &&LocatedFrame| {
             bytes_at(fs, frame.at, frame.bytes.len() as u64).is_some_and(|bytes| bytes == frame.bytes)
         };
         let durable = self.frames.iter().filter(intact).map(|frame| frame.durable).max().unwrap_or_default();

@@ -264,7 +264,7 @@ mod tests {
     #[test]
     fn the_kind_of_a_file_is_detected_from_its_first_bytes() {
         let check =
-            |head: &[u8], words: &str| assert!(Kind::of_head(head).to_string().contains(words), "{words}");
+            |head: &[u8], text: &str| assert!(Kind::of_head(head).to_string().contains(text), "{text}");
         let at = |offset: usize, magic: &[u8]| [&vec![0; offset], magic].concat();
         check(b"\x28\xb5\x2f\xfd\x04", "zstd");
         check(b"\xfd7zXZ\0\0", "xz");

@@ -236,7 +236,7 @@ pub(crate) fn read_frame<'a>(seed: &ChecksumSeed, rest: &'a [u8], offset: u64) -
     if header.iter().all(|&byte| byte == 0) {
         return Found::Zero;
     }
-    let Some(fields) = fields(seed, header, offset) else {
+    let Some(fields) = decode_header_fields(seed, header, offset) else {
         return Found::Bad {
             kind: None,
             position: None,
@@ -299,7 +299,7 @@ struct Fields {
     payload_crc: u32,
 }
 
-fn fields(seed: &ChecksumSeed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
+fn decode_header_fields(seed: &ChecksumSeed, header: &[u8; HEADER], offset: u64) -> Option<Fields> {
     // Cheap tests first: recovery tries this at every eighth byte.
     if header[0] == 0 || header[2..4] != [0; 2] {
         return None;
@@ -333,17 +333,17 @@ fn le64(bytes: &[u8; HEADER], at: usize) -> u64 {
 /// witness: the writer knew what was synced, whether or not the payload reached the disk. A durable_lsn above the header's own
 /// LSN is ignored: such a "header" is payload bytes that match the checksum by chance.
 pub(crate) fn highest_durable_lsn(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<(Lsn, u64)> {
-    let is_witness = headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
+    let is_witness = intact_headers(seed, file, offset).map(|(at, fields)| (fields.durable, at));
     is_witness.reduce(|highest, next| if highest.0 < next.0 { next } else { highest })
 }
 
 /// The end of the last frame from `offset` on whose header is intact, as that header claims it.
 pub(crate) fn claimed_end(seed: &ChecksumSeed, file: &[u8], offset: u64) -> Option<u64> {
-    headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
+    intact_headers(seed, file, offset).map(|(at, fields)| at + frame_len(fields.payload_len as u64)).max()
 }
 
 /// Every intact frame header of `file` from `offset` on, with its offset.
-fn headers(seed: &ChecksumSeed, file: &[u8], offset: u64) -> impl Iterator<Item = (u64, Fields)> {
+fn intact_headers(seed: &ChecksumSeed, file: &[u8], offset: u64) -> impl Iterator<Item = (u64, Fields)> {
     let mut next = offset.next_multiple_of(FRAME_ALIGN) as usize;
     std::iter::from_fn(move || {
         while let Some(header) = file.get(next..).and_then(|rest| rest.first_chunk::<HEADER>()) {
@@ -355,7 +355,7 @@ fn headers(seed: &ChecksumSeed, file: &[u8], offset: u64) -> impl Iterator<Item 
             let at = next as u64;
             next += FRAME_ALIGN as usize;
             if header[0] != 0
-                && let Some(fields) = fields(seed, header, at)
+                && let Some(fields) = decode_header_fields(seed, header, at)
                 && fields.durable <= seed.segment.at(at)
             {
                 return Some((at, fields));

@@ -118,7 +118,7 @@ fn open_and_keep<F: Fs>(
     survey.remove_unfinished(&fs)?;
     survey.sync(&fs)?;
     let mut walked = walk(&fs, &survey, keep)?;
-    let ending = cases::decide(&walked)?;
+    let ending = cases::decide_tail_repair(&walked)?;
     survey.sync_snapshot(&fs, walked.replay.state.snapshot.as_ref())?;
     let roster = verify_snapshot(&fs, dir, walked.replay.state.snapshot.as_ref())?;
 
@@ -146,7 +146,7 @@ pub(crate) fn end<F: Fs>(fs: &F, dir: &Path) -> Result<Lsn, OpenError> {
 
 /// Checks that a walked log is intact; the error is the one that [`open`] returns.
 pub(crate) fn check(walked: &WalkedLog) -> Result<(), OpenError> {
-    cases::decide(walked).map(|_| ())
+    cases::decide_tail_repair(walked).map(|_| ())
 }
 
 /// Locks the directory. If it is in use, the error names the holder.
@@ -224,7 +224,7 @@ fn build_recovered<F: Fs>(
         fresh,
         hard_state: state.hard_state,
         snapshot: state.snapshot,
-        log: walked.replay.live().to_vec(),
+        log: walked.replay.live_entries().to_vec(),
         last: state.last,
         tail: walked.tail_entries(state.base().index)?,
         sealed,

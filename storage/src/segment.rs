@@ -186,7 +186,7 @@ impl From<IoFailure> for OpenError {
 }
 
 /// Creates a segment durably: header, then `frames`, then zeros up to its capacity. Replaces any file of the same name.
-pub(crate) fn make<F: Fs>(
+pub(crate) fn create_segment<F: Fs>(
     fs: &F,
     dir: &Path,
     header: &Header,
@@ -252,7 +252,7 @@ pub(crate) fn fill_zeros(
         (from, unsynced) = (from + step as u64, unsynced + step);
         if let Some(progress) = progress
             && from < to
-            && unsynced >= progress.bytes()
+            && unsynced >= progress.sync_interval_bytes()
         {
             file.sync_data()?;
             progress.record_step();
@@ -311,9 +311,11 @@ mod tests {
     fn a_large_segment_is_synced_in_steps_while_it_is_zero_filled() {
         let (fs, dir) = (ModelFs::new(1), Path::new("/d"));
         fs.create_dir_all(dir).unwrap();
-        let header =
-            Header { capacity: 3 * ChoreProgress::default().bytes() as u64 + HEADER_LEN, ..header() };
-        let file = make(&fs, dir, &header, &[], &ChoreProgress::default()).unwrap();
+        let header = Header {
+            capacity: 3 * ChoreProgress::default().sync_interval_bytes() as u64 + HEADER_LEN,
+            ..header()
+        };
+        let file = create_segment(&fs, dir, &header, &[], &ChoreProgress::default()).unwrap();
         assert_eq!((file.len().unwrap(), fs.count(Op::SyncData)), (header.capacity, 3));
     }
 

@@ -25,7 +25,7 @@ fn open_dir(dir: &Path) -> (Wal<OsFs>, Recovered) {
 }
 
 /// The child process. It writes one entry per batch, sometimes with a new vote, until it is killed.
-fn victim(dir: &Path) {
+fn write_until_killed(dir: &Path) {
     let (mut wal, recovered) = open_dir(dir);
     let term = recovered.hard_state.term.next();
     for number in 1.. {
@@ -46,7 +46,7 @@ fn victim(dir: &Path) {
 #[test]
 fn a_killed_process_loses_no_entry_that_was_reported_durable() {
     if let Some(dir) = std::env::var_os(DIR) {
-        return victim(Path::new(&dir));
+        return write_until_killed(Path::new(&dir));
     }
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("log");
@@ -58,12 +58,12 @@ fn a_killed_process_loses_no_entry_that_was_reported_durable() {
             .spawn()
             .unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
-        let mut told = Position::ZERO;
+        let mut reported = Position::ZERO;
         let mut count = 0;
         for line in lines.map_while(Result::ok) {
             let Some(numbers) = line.strip_prefix("durable ") else { continue };
             let (index, term) = numbers.split_once(' ').unwrap();
-            told = Position::new(index.parse().unwrap(), term.parse().unwrap());
+            reported = Position::new(index.parse().unwrap(), term.parse().unwrap());
             count += 1;
             if count == round * 5 {
                 child.kill().unwrap();
@@ -74,7 +74,10 @@ fn a_killed_process_loses_no_entry_that_was_reported_durable() {
 
         let (_, recovered) = open_dir(&dir);
         let (last, vote) = (recovered.last, recovered.hard_state);
-        assert!(last.index >= told.index && last.term == told.term, "round {round}: {last}, reported {told}");
+        assert!(
+            last.index >= reported.index && last.term == reported.term,
+            "round {round}: {last}, reported {reported}"
+        );
         assert_eq!(vote, HardState { term: Term(round), vote: Some(NodeId(round)) });
         check_entries(&recovered);
     }

@@ -12,7 +12,7 @@ use super::files::{self, PRIVATE, PUBLIC};
 use super::name::{self, ClusterId, Name, Role, Signer};
 use super::rights::{self, Rights};
 use super::{
-    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed,
+    CA_FILE, CA_KEY_FILE, CERT_FILE, Identity, IdentityError, KEY_FILE, SERVER_NAME, malformed_file_error,
     unusable_file_error,
 };
 
@@ -131,19 +131,23 @@ impl Authority {
                 let why = "it is SEC1 or PKCS #1, and PKCS #8 is needed; convert it with: openssl pkcs8 -topk8 -nocrypt";
                 return unusable_file_error(&key_path, "private key", why.into());
             }
-            malformed(&key_path, "private key", why.to_string())
+            malformed_file_error(&key_path, "private key", why.to_string())
         })?;
-        let (trusted, trusted_pem) = (files::authorities(&cert_path)?, files::text(&cert_path)?);
+        let (trusted, trusted_pem) = (files::authorities(&cert_path)?, files::read_pem_text(&cert_path)?);
         let public_key = key.subject_public_key_info();
         for certificate in &trusted {
-            let signer =
-                Signer::read(certificate).map_err(|why| malformed(&cert_path, "certificate", why))?;
+            let signer = Signer::read(certificate)
+                .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
             if signer.public_key == public_key {
                 let issuer = Issuer::from_ca_cert_der(certificate, key)?;
                 return Ok(Authority { cluster: signer.cluster, trusted, trusted_pem, issuer });
             }
         }
-        Err(malformed(&key_path, "private key", format!("it is not the key of {}", cert_path.display())))
+        Err(malformed_file_error(
+            &key_path,
+            "private key",
+            format!("it is not the key of {}", cert_path.display()),
+        ))
     }
 
     /// Writes the CA into `dir`, creating the directory if needed.
@@ -233,7 +237,7 @@ impl Authority {
     ) -> Result<Identity, IdentityError> {
         let key = PrivateKeyDer::Pkcs8(PrivatePkcs8KeyDer::from(key.serialize_der()));
         Identity::from_der(self.trusted.clone(), certificate, Vec::new(), key)
-            .map_err(|why| malformed(Path::new("new certificate"), "certificate", why))
+            .map_err(|why| malformed_file_error(Path::new("new certificate"), "certificate", why))
     }
 }
 

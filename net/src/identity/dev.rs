@@ -245,9 +245,9 @@ mod tests {
         assert!(refusal.contains(&format!("when {} is removed", dir.path().display())), "{refusal}");
     }
 
-    struct Nobody;
+    struct IgnoreReplies;
 
-    impl ReplyHandler for Nobody {
+    impl ReplyHandler for IgnoreReplies {
         fn reply(&mut self, _payload: Bytes) {}
 
         fn closed(&mut self, _reason: String) {}
@@ -262,7 +262,8 @@ mod tests {
             assert_eq!(identity.check_address_allowed("127.0.0.1:7001".parse().unwrap()), Ok(()));
             let endpoint = ClientEndpoint::new(identity, Limits::default(), &Handle::current()).unwrap();
             let hello = Bytes::from_static(b"hello");
-            let refusal = endpoint.connect(far, hello, Nobody, Duration::from_millis(100)).await.unwrap_err();
+            let refusal =
+                endpoint.connect(far, hello, IgnoreReplies, Duration::from_millis(100)).await.unwrap_err();
             assert!(matches!(refusal, ConnectError::OutOfReach(_)), "{refusal}");
         }
     }

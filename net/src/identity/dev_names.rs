@@ -24,7 +24,7 @@ pub fn record_dev_name(port: u16, name: Option<ClusterId>) {
 /// The name that the latest node at this loopback port has recorded.
 #[doc(hidden)]
 pub fn dev_name_at(port: u16) -> Option<ClusterId> {
-    files::text(&path(port)?).ok()?.parse().ok()
+    files::read_pem_text(&path(port)?).ok()?.parse().ok()
 }
 
 fn path(port: u16) -> Option<PathBuf> {

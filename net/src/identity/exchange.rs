@@ -56,13 +56,13 @@ pub enum ExchangeError {
 pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
-    if authority.before().is_some() {
+    if authority.previous_ca().is_some() {
         return Err(ExchangeError::UnderWay { path });
     }
     // A crash between the two writes below leaves a successor CA that has no key and has signed nothing.
     let mut kept = authority.trusted_pem.clone();
     let stillborn = authority.successors();
-    stillborn.iter().for_each(|unused| kept = files::without(&kept, unused));
+    stillborn.iter().for_each(|unused| kept = files::pem_without(&kept, unused));
     if authority.trusted.len() - stillborn.len() >= AUTHORITIES_MAX {
         return Err(ExchangeError::Full { path });
     }
@@ -79,24 +79,27 @@ pub fn new_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
 pub fn drop_authority(dir: &Path) -> Result<ClusterId, ExchangeError> {
     let _held_until_return = files::lock_dir(dir)?;
     let (authority, path) = (Authority::load(dir)?, dir.join(CA_FILE));
-    let Some(before) = authority.before() else { return Err(ExchangeError::NotBegun { path }) };
+    let Some(before) = authority.previous_ca() else { return Err(ExchangeError::NotBegun { path }) };
     files::replace(&dir.join(BEFORE_FILE), PUBLIC, &authority.trusted_pem)?;
-    files::replace(&path, PUBLIC, &files::without(&authority.trusted_pem, before))?;
+    files::replace(&path, PUBLIC, &files::pem_without(&authority.trusted_pem, before))?;
     Ok(authority.cluster())
 }
 
 impl Authority {
     /// The previous CA, while it is still trusted.
-    fn before(&self) -> Option<&CertificateDer<'static>> {
+    fn previous_ca(&self) -> Option<&CertificateDer<'static>> {
         let own = self.signer()?;
-        self.trusted.iter().find(|other| Signer::read(other).is_ok_and(|other| own.follows(&other)))
+        self.trusted
+            .iter()
+            .find(|other| Signer::read(other).is_ok_and(|other| own.is_cross_signed_by(&other)))
     }
 
     /// The CAs that this CA has cross-signed.
     fn successors(&self) -> Vec<CertificateDer<'static>> {
         let Some(own) = self.signer() else { return Vec::new() };
-        let follows =
-            |other: &&CertificateDer<'_>| Signer::read(other).is_ok_and(|other| other.follows(&own));
+        let follows = |other: &&CertificateDer<'_>| {
+            Signer::read(other).is_ok_and(|other| other.is_cross_signed_by(&own))
+        };
         self.trusted.iter().filter(follows).cloned().collect()
     }
 
@@ -203,7 +206,7 @@ mod tests {
         }
         assert!(matches!(new_authority(dir.path()), Err(ExchangeError::Full { .. })));
         let last = files::authorities(&path).unwrap().pop().unwrap();
-        fs::write(&path, files::without(&fs::read_to_string(&path).unwrap(), &last)).unwrap();
+        fs::write(&path, files::pem_without(&fs::read_to_string(&path).unwrap(), &last)).unwrap();
         new_authority(dir.path()).unwrap();
         drop_authority(dir.path()).unwrap();
         assert_eq!(trusted(dir.path()), AUTHORITIES_MAX - 1);
@@ -215,22 +218,22 @@ mod tests {
         let (other, _) = authority();
         let node = tempfile::tempdir().unwrap();
         Authority::load(dir.path()).unwrap().issue_to(&Role::Node(1), &node.path().join("1")).unwrap();
-        let words = |dir: &Path| {
+        let error_text = |dir: &Path| {
             let refused = [new_authority(dir).unwrap_err(), drop_authority(dir).unwrap_err()];
             assert_eq!(refused[0].to_string(), refused[1].to_string());
             refused[0].to_string()
         };
-        assert!(words(&node.path().join("1")).contains(CA_KEY_FILE));
-        assert!(words(&node.path().join("nowhere")).contains("nowhere"));
+        assert!(error_text(&node.path().join("1")).contains(CA_KEY_FILE));
+        assert!(error_text(&node.path().join("nowhere")).contains("nowhere"));
         assert!([CERT_FILE, KEY_FILE].iter().all(|file| node.path().join("1").join(file).exists()));
 
         fs::copy(other.path().join(CA_KEY_FILE), dir.path().join(CA_KEY_FILE)).unwrap();
-        assert!(words(dir.path()).contains("it is not the key of"), "{}", words(dir.path()));
+        assert!(error_text(dir.path()).contains("it is not the key of"), "{}", error_text(dir.path()));
         fs::copy(other.path().join(CA_FILE), dir.path().join(CA_FILE)).unwrap();
         let ca = fs::read(dir.path().join(CA_FILE)).unwrap();
         fs::write(dir.path().join(CA_FILE), &ca[..ca.len() / 2]).unwrap();
-        assert!(words(dir.path()).contains(CA_FILE), "{}", words(dir.path()));
+        assert!(error_text(dir.path()).contains(CA_FILE), "{}", error_text(dir.path()));
         fs::remove_file(dir.path().join(CA_FILE)).unwrap();
-        assert!(words(dir.path()).contains(CA_FILE), "{}", words(dir.path()));
+        assert!(error_text(dir.path()).contains(CA_FILE), "{}", error_text(dir.path()));
     }
 }

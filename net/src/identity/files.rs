@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use rustls::pki_types::CertificateDer;
 use rustls::pki_types::pem::PemObject;
 
-use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed, name, unusable_file_error};
+use super::{CA_FILE, CERT_FILE, IdentityError, KEY_FILE, malformed_file_error, name, unusable_file_error};
 
 /// Limit on the bytes read from a file. A bundle of all public CAs is smaller.
 const FILE_MAX: u64 = 1 << 20;
@@ -82,10 +82,12 @@ pub(super) fn paths(dir: &Path) -> [PathBuf; 3] {
 
 /// The certificates in a file, at least one and at most `most`.
 pub(super) fn certificates(path: &Path, most: usize) -> Result<Vec<CertificateDer<'static>>, IdentityError> {
-    let text = text(path)?;
+    let text = read_pem_text(path)?;
     match CertificateDer::pem_slice_iter(text.as_bytes()).take(most).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(malformed(path, "certificate", "the file contains none".into())),
-        found => found.map_err(|why| malformed(path, "certificate", why.to_string())),
+        Ok(found) if found.is_empty() => {
+            Err(malformed_file_error(path, "certificate", "the file contains none".into()))
+        }
+        found => found.map_err(|why| malformed_file_error(path, "certificate", why.to_string())),
     }
 }
 
@@ -107,7 +109,7 @@ pub(super) fn authorities(path: &Path) -> Result<Vec<CertificateDer<'static>>, I
 }
 
 /// The text of `ca.pem` with one CA removed.
-pub(super) fn without(text: &str, unwanted: &CertificateDer<'_>) -> String {
+pub(super) fn pem_without(text: &str, unwanted: &CertificateDer<'_>) -> String {
     let is_kept =
         |part: &&str| CertificateDer::from_pem_slice(part.as_bytes()).is_ok_and(|found| found != *unwanted);
     let kept: String = text.split_inclusive("-----END CERTIFICATE-----").filter(is_kept).collect();
@@ -117,7 +119,7 @@ pub(super) fn without(text: &str, unwanted: &CertificateDer<'_>) -> String {
 /// Reads a private key. Fails if its permissions are too open.
 pub(super) fn read_private(path: &Path) -> Result<String, IdentityError> {
     check_permissions(path, PRIVATE)?;
-    let key = text(path)?;
+    let key = read_pem_text(path)?;
     if key.contains("BEGIN ENCRYPTED PRIVATE KEY") || key.contains("Proc-Type: 4,ENCRYPTED") {
         let why = "it is encrypted; remove its passphrase with: openssl pkey -in ENCRYPTED -out key.pem";
         return Err(unusable_file_error(path, "private key", why.into()));
@@ -160,7 +162,7 @@ pub(super) fn io(action: &'static str, path: &Path, source: std::io::Error) -> I
 }
 
 /// The text of a PEM file, without the byte order mark that editors add.
-pub(super) fn text(path: &Path) -> Result<String, IdentityError> {
+pub(super) fn read_pem_text(path: &Path) -> Result<String, IdentityError> {
     let mut content = Vec::new();
     let file = fs::File::open(path).map_err(|source| io("open", path, source))?;
     file.take(FILE_MAX).read_to_end(&mut content).map_err(|source| io("read", path, source))?;

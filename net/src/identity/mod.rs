@@ -185,14 +185,15 @@ impl Identity {
         let [ca_path, cert_path, key_path] = files::paths(dir);
         let key = files::read_private(&key_path)?;
         let key = PrivateKeyDer::from_pem_slice(key.as_bytes())
-            .map_err(|why| malformed(&key_path, "private key", why.to_string()))?;
+            .map_err(|why| malformed_file_error(&key_path, "private key", why.to_string()))?;
         let (authorities, (certificate, mut intermediates)) =
             (files::authorities(&ca_path)?, files::chain(&cert_path)?);
         intermediates.retain(|certificate| !authorities.contains(certificate));
         let identity = Self::from_der(authorities, certificate, intermediates, key)
-            .map_err(|why| malformed(&cert_path, "certificate", why))?;
+            .map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
         // Validate the key, certificate and CAs at startup rather than at the first handshake.
-        crate::tls::check(&identity).map_err(|why| malformed(&cert_path, "identity", why.to_string()))?;
+        crate::tls::check(&identity)
+            .map_err(|why| malformed_file_error(&cert_path, "identity", why.to_string()))?;
         Ok(identity)
     }
 
@@ -350,7 +351,7 @@ fn function_for(command: &str) -> &'static str {
 }
 
 /// The error for a corrupt file, or one with the wrong kind of content.
-fn malformed(path: &Path, what: &'static str, why: String) -> IdentityError {
+fn malformed_file_error(path: &Path, what: &'static str, why: String) -> IdentityError {
     let advice =
         "restore it from a copy, or, unless it belongs to the CA, make it again with `net::identity`";
     unusable_file_error(path, what, format!("{why}; {advice}"))

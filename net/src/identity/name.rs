@@ -172,7 +172,7 @@ impl Signer {
     }
 
     /// Whether `before` cross-signed this CA.
-    pub(super) fn follows(&self, before: &Self) -> bool {
+    pub(super) fn is_cross_signed_by(&self, before: &Self) -> bool {
         self.is_cross_signed() && self.signed_by == before.name
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use super::{Identity, IdentityError, files, malformed};
+use super::{Identity, IdentityError, files, malformed_file_error};
 
 impl Identity {
     /// Loads the replacement for this node identity from `dir`; `None` if it is unchanged. Reads files, so it may block.
@@ -18,7 +18,7 @@ impl Identity {
         let (theirs, ours) = (found.cluster(), self.cluster());
         if theirs != ours {
             let [_, path, _] = files::paths(dir);
-            return Err(malformed(
+            return Err(malformed_file_error(
                 &path,
                 "certificate",
                 format!("it belongs to cluster {theirs}, this node to {ours}"),

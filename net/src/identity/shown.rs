@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use super::name::{self, Signer};
-use super::{Fingerprint, IdentityError, Name, files, malformed};
+use super::{Fingerprint, IdentityError, Name, files, malformed_file_error};
 
 /// A summary of a certificate and of the CAs that its identity trusts.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub fn show(path: &Path) -> Result<Shown, IdentityError> {
     let cert_path = if is_dir { cert_path } else { path.into() };
     let (certificate, intermediates) = files::chain(&cert_path)?;
     let (name, fingerprint) =
-        name::read(&certificate).map_err(|why| malformed(&cert_path, "certificate", why))?;
+        name::read(&certificate).map_err(|why| malformed_file_error(&cert_path, "certificate", why))?;
     let trusted = if is_dir { files::authorities(&ca_path)? } else { Vec::new() };
     let chain = || std::iter::once(&certificate).chain(&intermediates);
     let has_signed =

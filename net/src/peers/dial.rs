@@ -27,7 +27,7 @@ enum DialError {
         "no answer within {0:?}: is the peer up, and does UDP pass between the two nodes, in packets of 1,200 bytes?"
     )]
     Timeout(Duration),
-    #[error("the wrong node responded: {}{}", .0, advice(.0))]
+    #[error("the wrong node responded: {}{}", .0, advice_for_refusal(.0))]
     Refused(AdmitError),
     #[error("the peer's address is this node's own address: check the list of peers")]
     Itself,
@@ -39,7 +39,7 @@ enum DialError {
     Greet(#[from] GreetError),
 }
 
-fn advice(refusal: &AdmitError) -> &'static str {
+fn advice_for_refusal(refusal: &AdmitError) -> &'static str {
     match refusal {
         AdmitError::Cluster { .. } => {
             "; members need identities from the same CA or, with development identities, the same RAFTMAP_DEV_DIR"
@@ -99,7 +99,7 @@ struct DialOutcomes {
 }
 
 impl DialOutcomes {
-    fn note(&mut self, error: &DialError) {
+    fn record_error(&mut self, error: &DialError) {
         match error {
             DialError::Itself => self.own_id = true,
             DialError::Connected
@@ -175,7 +175,7 @@ async fn dial_any(
                     return Ok(established);
                 }
                 Err(error) => {
-                    heard.note(&error);
+                    heard.record_error(&error);
                     failures.push((address, error.to_string()));
                 }
             }
@@ -203,10 +203,11 @@ async fn dial(
     let config = lock(&shared.dial_config).clone();
     let connecting = shared.endpoint.connect_with(config, addr, SERVER_NAME)?;
     let connection = tokio::time::timeout(limit, connecting).await.map_err(|_| DialError::Timeout(limit))?;
-    let connection = connection.map_err(|error| match tls::foreign(&error, &shared.identity) {
-        Some(refusal) => DialError::Refused(refusal),
-        None => DialError::Handshake(error),
-    })?;
+    let connection =
+        connection.map_err(|error| match tls::foreign_cluster_error(&error, &shared.identity) {
+            Some(refusal) => DialError::Refused(refusal),
+            None => DialError::Handshake(error),
+        })?;
     let refuse = |refusal: AdmitError| {
         shared.counters.refused.increment();
         stream::close(&connection, CloseCode::Refused, &refusal.to_string());
@@ -219,7 +220,8 @@ async fn dial(
         // Still show the handler which node now has the peer's address: it may belong to a restored cluster.
         if remote.is_extended() && node != shared.node && shared.trust.check(&connection).is_ok() {
             let _no_link =
-                tokio::time::timeout(limit, greet::introduce(shared, remote, address, &connection)).await;
+                tokio::time::timeout(limit, greet::exchange_hellos(shared, remote, address, &connection))
+                    .await;
         }
         return Err(refuse(refusal));
     }
@@ -236,7 +238,7 @@ async fn dial(
             greet::with_timeout(
                 limit,
                 connection.clone(),
-                greet::introduce(shared, remote, address, &connection),
+                greet::exchange_hellos(shared, remote, address, &connection),
             )
             .await?;
         }
@@ -267,7 +269,7 @@ impl DialBackoff {
     }
 
     /// Marks the next dial as the first to new addresses, which may skip the backoff.
-    pub(super) fn hurry(&mut self) {
+    pub(super) fn skip_next_backoff(&mut self) {
         self.hurry = true;
     }
 

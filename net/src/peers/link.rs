@@ -150,7 +150,7 @@ impl Link {
     fn log_sent(&self, bytes: u64) -> Option<Duration> {
         let mut pace = lock(&self.log_pace);
         pace.take_if(|pace| pace.is_over(Instant::now()));
-        pace.as_mut().map(|pace| pace.sent(Instant::now(), bytes))
+        pace.as_mut().map(|pace| pace.pause_after_sending(Instant::now(), bytes))
     }
 
     fn open(&self, connection: &Connection, process: Rival) {
@@ -178,7 +178,7 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
             None => connect(&shared, &link, &mut inbox, &mut pauses).await,
         };
         let Some(established) = established else {
-            if shared.forget(&link, &inbox) {
+            if shared.remove_if_unused(&link, &inbox) {
                 return;
             }
             continue;
@@ -191,10 +191,10 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>, mut inbox: Inbox) 
             pauses.reset();
         }
         let Some(newer) = &next else {
-            rivals.ended();
+            rivals.on_closed();
             continue;
         };
-        if let Some(both) = rivals.replace(current, &newer.process(), Instant::now()) {
+        if let Some(both) = rivals.on_replaced(current, &newer.process(), Instant::now()) {
             shared.counters.rivals.increment();
             shared.handler.rivals(link.peer, both);
         }
@@ -219,7 +219,7 @@ async fn connect(
             biased;
             established = dial::dial_until_connected(shared, link, &addresses, pauses), if dials => return Some(established),
             accepted = inbox.recv() => return accepted,
-            _ = target.changed() => pauses.hurry(),
+            _ = target.changed() => pauses.skip_next_backoff(),
             () = shared.tasks.stopping() => {}
         }
     }

@@ -54,7 +54,7 @@ impl Shared {
                     link.target
                         .send_if_modified(|before| std::mem::replace(before, target.clone()) != target);
                 }
-                None => drop(self.begin(&mut links, peer, target)),
+                None => drop(self.start_link(&mut links, peer, target)),
             }
         }
     }
@@ -70,12 +70,12 @@ impl Shared {
             None if links.len() >= LINKS_MAX => {
                 return Err(format!("node {} has {LINKS_MAX} links already", self.node));
             }
-            None => self.begin(&mut links, peer, LinkTarget::Guest),
+            None => self.start_link(&mut links, peer, LinkTarget::Guest),
         };
         link.accepted.try_send(established).map_err(|_| "too many connections at once".into())
     }
 
-    fn begin(
+    fn start_link(
         self: &Arc<Self>,
         links: &mut BTreeMap<u64, Arc<Link>>,
         peer: u64,
@@ -88,7 +88,7 @@ impl Shared {
     }
 
     /// Removes a disconnected link, unless it is needed again. Returns whether it was removed, in which case its task ends.
-    pub(super) fn forget(&self, link: &Link, inbox: &Inbox) -> bool {
+    pub(super) fn remove_if_unused(&self, link: &Link, inbox: &Inbox) -> bool {
         let mut links = self.links.write();
         if matches!(*link.target.borrow(), LinkTarget::Peer(_)) {
             return false;

@@ -211,7 +211,7 @@ impl Peers {
         runtime: &Handle,
     ) -> Result<Self, StartError> {
         config.limits.validate()?;
-        let bound = BoundSocket::blocking(config.listen, config.limits.socket_buffer)
+        let bound = BoundSocket::bind_blocking(config.listen, config.limits.socket_buffer)
             .map_err(|source| StartError::Bind { addr: config.listen, source })?;
         Self::start_on(Port { bound: Some(bound) }, config, handler, clients, on_dead, runtime)
     }
@@ -258,7 +258,7 @@ impl Peers {
             client_slots: Arc::new(Semaphore::new(limits.clients)),
             requests_credit: Arc::new(Semaphore::new(limits.all_requests_credit)),
             large_requests: Arc::new(Semaphore::new(limits.large_requests)),
-            windows_share: Arc::new(Semaphore::new(crate::window::share(&limits))),
+            windows_share: Arc::new(Semaphore::new(crate::window::window_budget(&limits))),
             counters: Counters::default(),
             tasks,
             limits,

@@ -17,7 +17,7 @@ pub(super) struct Rivals {
 
 impl Rivals {
     /// Records that `newer` replaced the open connection of `older`. Returns both if they alternate, at most once per `REPORT_INTERVAL`.
-    pub(super) fn replace(&mut self, older: Rival, newer: &Rival, now: Instant) -> Option<[Rival; 2]> {
+    pub(super) fn on_replaced(&mut self, older: Rival, newer: &Rival, now: Instant) -> Option<[Rival; 2]> {
         let returned = older != *newer && self.replaced.as_ref() == Some(newer);
         self.replaced = Some(older.clone());
         let due =
@@ -30,7 +30,7 @@ impl Rivals {
     }
 
     /// Records that a connection closed without being replaced.
-    pub(super) fn ended(&mut self) {
+    pub(super) fn on_closed(&mut self) {
         self.replaced = None;
     }
 }
@@ -39,38 +39,38 @@ impl Rivals {
 mod tests {
     use super::*;
 
-    fn life(port: u16, hello: &'static str) -> Rival {
+    fn process(port: u16, hello: &'static str) -> Rival {
         Rival { addr: ([127, 0, 0, 1], port).into(), hello: hello.into() }
     }
 
     #[test]
     fn two_processes_that_displace_each_other_under_one_node_id_are_reported() {
         let (mut rivals, began) = (Rivals::default(), Instant::now());
-        let (one, other) = (life(1, "boot 3"), life(2, "boot 3"));
-        assert_eq!(rivals.replace(one.clone(), &other, began), None, "a node may move");
-        assert_eq!(rivals.replace(other.clone(), &one, began), Some([other.clone(), one.clone()]));
+        let (one, other) = (process(1, "boot 3"), process(2, "boot 3"));
+        assert_eq!(rivals.on_replaced(one.clone(), &other, began), None, "a node may move");
+        assert_eq!(rivals.on_replaced(other.clone(), &one, began), Some([other.clone(), one.clone()]));
         for turn in 0..1_000 {
             let now = began + Duration::from_millis(turn * 50);
-            assert_eq!(rivals.replace(one.clone(), &other, now), None, "it was reported a moment ago");
-            assert_eq!(rivals.replace(other.clone(), &one, now), None, "it was reported a moment ago");
+            assert_eq!(rivals.on_replaced(one.clone(), &other, now), None, "it was reported a moment ago");
+            assert_eq!(rivals.on_replaced(other.clone(), &one, now), None, "it was reported a moment ago");
         }
-        assert!(rivals.replace(one, &other, began + REPORT_INTERVAL).is_some());
+        assert!(rivals.on_replaced(one, &other, began + REPORT_INTERVAL).is_some());
     }
 
     #[test]
     fn a_restarting_node_is_not_reported_as_a_duplicate_process() {
         let (mut rivals, now) = (Rivals::default(), Instant::now());
-        let lives = ["boot 1", "boot 2", "boot 3", "boot 4"].map(|hello| life(1, hello));
-        for pair in lives.windows(2) {
-            assert_eq!(rivals.replace(pair[0].clone(), &pair[1], now), None);
+        let processes = ["boot 1", "boot 2", "boot 3", "boot 4"].map(|hello| process(1, hello));
+        for pair in processes.windows(2) {
+            assert_eq!(rivals.on_replaced(pair[0].clone(), &pair[1], now), None);
         }
         // The same process dials repeatedly, as on a lossy network.
         for _ in 0..3 {
-            assert_eq!(rivals.replace(lives[3].clone(), &lives[3], now), None);
+            assert_eq!(rivals.on_replaced(processes[3].clone(), &processes[3], now), None);
         }
         // Its address changes, each time after its connection has ended.
-        rivals.replace(life(1, "boot 5"), &life(2, "boot 5"), now);
-        rivals.ended();
-        assert_eq!(rivals.replace(life(2, "boot 5"), &life(1, "boot 5"), now), None);
+        rivals.on_replaced(process(1, "boot 5"), &process(2, "boot 5"), now);
+        rivals.on_closed();
+        assert_eq!(rivals.on_replaced(process(2, "boot 5"), &process(1, "boot 5"), now), None);
     }
 }

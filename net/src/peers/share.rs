@@ -41,7 +41,7 @@ impl RateLimit {
     }
 
     /// Records that the stream accepted `bytes` by `now`. Returns the pause before the next write.
-    pub(super) fn sent(&mut self, now: Instant, bytes: u64) -> Duration {
+    pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
         let lost = (now - self.next).saturating_sub(TIMER_SLACK);
         self.next = self.until.min(self.next + lost + Duration::from_secs_f64(bytes as f64 / self.rate));
         if self.next > now {
@@ -69,10 +69,10 @@ impl SnapshotThrottle {
         Self { phase: Phase::Offered, probes: [None; 3] }
     }
 
-    /// As [`RateLimit::sent`].
-    pub(super) fn sent(&mut self, now: Instant, bytes: u64) -> Duration {
+    /// As [`RateLimit::pause_after_sending`].
+    pub(super) fn pause_after_sending(&mut self, now: Instant, bytes: u64) -> Duration {
         match &mut self.phase {
-            Phase::Paced(pace) if !pace.is_over(now) => return pace.sent(now, bytes),
+            Phase::Paced(pace) if !pace.is_over(now) => return pace.pause_after_sending(now, bytes),
             Phase::Offered | Phase::Paced(_) => self.phase = Phase::Probing { since: now, bytes: 0 },
             Phase::Probing { since, bytes: taken } => {
                 *taken += bytes;
@@ -81,9 +81,9 @@ impl SnapshotThrottle {
                     let carried = (*taken - IN_FLIGHT_BYTES_MAX) as f64 / (now - *since).as_secs_f64();
                     self.probes.rotate_right(1);
                     self.probes[0] = Some(carried);
-                    let mut pace = self.pace(now, PROBE_INTERVAL);
+                    let mut pace = self.rate_limit(now, PROBE_INTERVAL);
                     // The probe's own queue drains first.
-                    let pause = pace.sent(now, IN_FLIGHT_BYTES_MAX);
+                    let pause = pace.pause_after_sending(now, IN_FLIGHT_BYTES_MAX);
                     self.phase = Phase::Paced(pace);
                     return pause;
                 }
@@ -94,10 +94,10 @@ impl SnapshotThrottle {
 
     /// The rate limit for the log after a delivered snapshot. `None` after a short snapshot, which had too few probes.
     pub(super) fn for_log(&self, now: Instant) -> Option<RateLimit> {
-        self.probes.iter().all(Option::is_some).then(|| self.pace(now, LOG_LIMIT_DURATION_MAX))
+        self.probes.iter().all(Option::is_some).then(|| self.rate_limit(now, LOG_LIMIT_DURATION_MAX))
     }
 
-    fn pace(&self, now: Instant, lasts: Duration) -> RateLimit {
+    fn rate_limit(&self, now: Instant, lasts: Duration) -> RateLimit {
         let carried = self.probes.into_iter().flatten().fold(1.0, f64::max);
         RateLimit { rate: carried * BANDWIDTH_SHARE, next: now, until: now + lasts, held: now }
     }
@@ -114,7 +114,7 @@ mod tests {
     /// Simulates a minute on a link with `rate(time)` bytes per second. Returns the shares of the time for which the link is
     /// busy, and for which more than two chunks are queued. `read` maps the arrival of bytes to the time at which the receiver
     /// reads them.
-    fn minute_with(rate: impl Fn(f64) -> f64, read: impl Fn(f64) -> f64) -> (f64, f64) {
+    fn simulate_minute_with(rate: impl Fn(f64) -> f64, read: impl Fn(f64) -> f64) -> (f64, f64) {
         let (begun, mut share) = (Instant::now(), SnapshotThrottle::new());
         let (mut now, mut free, mut busy, mut queued) = (0.0_f64, 0.0_f64, 0.0, 0.0);
         let mut window = VecDeque::from(vec![0.0; (IN_FLIGHT_BYTES_MAX / CHUNK) as usize]);
@@ -125,30 +125,30 @@ mod tests {
             window.push_back(read(free));
             busy += takes;
             queued += if free - now > 2.0 * takes { takes } else { 0.0 };
-            let pause = share.sent(begun + Duration::from_secs_f64(now), CHUNK);
+            let pause = share.pause_after_sending(begun + Duration::from_secs_f64(now), CHUNK);
             assert!(pause <= PROBE_INTERVAL);
             now += pause.as_secs_f64();
         }
         (busy / free, queued / free)
     }
 
-    fn minute(rate: impl Fn(f64) -> f64) -> (f64, f64) {
-        minute_with(rate, |arrived| arrived)
+    fn simulate_minute(rate: impl Fn(f64) -> f64) -> (f64, f64) {
+        simulate_minute_with(rate, |arrived| arrived)
     }
 
     #[test]
     fn a_throttled_snapshot_uses_most_of_the_link_and_rarely_queues() {
         for rate in [30e6, 120e6, 1_200e6] {
-            let (busy, queued) = minute(|_| rate);
+            let (busy, queued) = simulate_minute(|_| rate);
             assert!(busy > 0.74 && queued < 0.1, "{rate}: {busy}, {queued}");
         }
     }
 
     #[test]
     fn the_snapshot_rate_limit_adapts_to_changes_in_bandwidth() {
-        assert!(minute(|at| if at < 5.0 { 1e6 } else { 120e6 }).0 > 0.7);
-        assert!(minute(|at| if at < 5.0 { 120e6 } else { 30e6 }).1 < 0.2);
-        assert!(minute(|_| 1e5).0 > 0.74);
+        assert!(simulate_minute(|at| if at < 5.0 { 1e6 } else { 120e6 }).0 > 0.7);
+        assert!(simulate_minute(|at| if at < 5.0 { 120e6 } else { 30e6 }).1 < 0.2);
+        assert!(simulate_minute(|_| 1e5).0 > 0.74);
     }
 
     /// After each of its syncs the receiver reads a whole window at once.
@@ -156,7 +156,7 @@ mod tests {
     fn a_stalling_receiver_does_not_inflate_the_bandwidth_estimate() {
         for every in [0.11, 0.13, 0.17, 0.19, 0.23, 0.29] {
             let read = |arrived: f64| arrived + (0.03 - arrived % every).max(0.0);
-            let (busy, queued) = minute_with(|_| 36e6, read);
+            let (busy, queued) = simulate_minute_with(|_| 36e6, read);
             assert!((0.65..0.9).contains(&busy) && queued < 0.2, "{every}: {busy}, {queued}");
         }
     }
@@ -167,17 +167,17 @@ mod tests {
         let begun = now;
         while share.for_log(now).is_none() {
             // 64 MiB a second, of which a probe measures at least 48.
-            now += share.sent(now, CHUNK).max(Duration::from_secs(1) / 1024);
+            now += share.pause_after_sending(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
         assert!(now - begun > 2 * PROBE_INTERVAL);
         let mut pace = share.for_log(now).unwrap();
-        let pause = pace.sent(now, 40 << 20).as_secs_f64();
+        let pause = pace.pause_after_sending(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
         let seconds_with = |bytes| {
             let (mut pace, at) = (pace, |second| now + Duration::from_secs(second));
             let mut second = 1;
             while !pace.is_over(at(second)) {
-                pace.sent(at(second), bytes);
+                pace.pause_after_sending(at(second), bytes);
                 second += 1;
             }
             second

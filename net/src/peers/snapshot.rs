@@ -158,7 +158,8 @@ pub(super) fn send(
         let is_outrun = lock(&link.delivered)
             .is_some_and(|(on, at)| on == connection.stable_id() && at.elapsed() < REPEAT_INTERVAL);
         let mut throttle = (!is_outrun).then(SnapshotThrottle::new);
-        let sent = offer(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
+        let sent =
+            offer_and_send(&shared, &connection, announcement, body, throttle.as_mut(), &mut report).await;
         if sent.is_ok() {
             let now = Instant::now();
             *lock(&link.delivered) = Some((connection.stable_id(), now));
@@ -172,7 +173,7 @@ pub(super) fn send(
     Ok(())
 }
 
-async fn offer(
+async fn offer_and_send(
     shared: &Shared,
     connection: &Connection,
     announcement: Bytes,
@@ -239,8 +240,9 @@ async fn send_body(
             },
         }
         report(SnapshotReport::Progress { sent });
-        let pause =
-            throttle.as_mut().map_or(Duration::ZERO, |throttle| throttle.sent(Instant::now(), length));
+        let pause = throttle
+            .as_mut()
+            .map_or(Duration::ZERO, |throttle| throttle.pause_after_sending(Instant::now(), length));
         if !pause.is_zero() {
             tokio::time::sleep(pause.min(stall / 4)).await;
         }
@@ -425,9 +427,9 @@ impl SnapshotWriterHandle {
         match self.accepted.take() {
             Some(accepted) => match accepted.await {
                 Ok(accepted) => Ok(accepted),
-                Err(_) => Err(self.refused().await),
+                Err(_) => Err(self.failure_reason().await),
             },
-            None => Err(self.refused().await),
+            None => Err(self.failure_reason().await),
         }
     }
 
@@ -451,11 +453,11 @@ impl SnapshotWriterHandle {
             Some(chunks) => chunks.send(chunk).await.is_ok(),
             None => false,
         };
-        if given { Ok(()) } else { Err(self.refused().await) }
+        if given { Ok(()) } else { Err(self.failure_reason().await) }
     }
 
     /// Why the writer's thread ended by itself.
-    async fn refused(&mut self) -> SnapshotError {
+    async fn failure_reason(&mut self) -> SnapshotError {
         self.chunks = None;
         let verdict = match self.verdict.take() {
             Some(verdict) => verdict.await.ok(),

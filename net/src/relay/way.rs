@@ -215,7 +215,7 @@ impl FaultRng {
 mod tests {
     use super::*;
 
-    fn fates(weather: Weather, seed: u64) -> (Vec<Delivery>, Counts) {
+    fn deliveries(weather: Weather, seed: u64) -> (Vec<Delivery>, Counts) {
         let link = OneWayLink::new(seed);
         link.set(weather);
         ((0..10_000).map(|_| link.draw_delivery()).collect(), link.counts())
@@ -223,17 +223,19 @@ mod tests {
 
     #[test]
     fn a_relay_without_faults_forwards_every_datagram_at_once() {
-        let (fates, counts) = fates(Weather::default(), 1);
+        let (deliveries, counts) = deliveries(Weather::default(), 1);
         assert!(
-            fates.iter().all(|delivery| *delivery == Delivery { first: Some(Duration::ZERO), copy: None })
+            deliveries
+                .iter()
+                .all(|delivery| *delivery == Delivery { first: Some(Duration::ZERO), copy: None })
         );
         assert_eq!(counts, Counts { came: 10_000, ..Counts::default() });
     }
 
     #[test]
     fn a_partitioned_relay_drops_every_datagram() {
-        let (fates, counts) = fates(Weather::CUT, 1);
-        assert!(fates.iter().all(|delivery| *delivery == Delivery::default()));
+        let (deliveries, counts) = deliveries(Weather::CUT, 1);
+        assert!(deliveries.iter().all(|delivery| *delivery == Delivery::default()));
         assert_eq!(counts.cut, 10_000);
     }
 
@@ -241,21 +243,24 @@ mod tests {
     fn a_relay_loses_duplicates_and_reorders_at_the_configured_rates() {
         let weather =
             Weather { lost_per_mille: 100, doubled_per_mille: 50, held_per_mille: 200, ..Weather::default() };
-        let (fates, counts) = fates(weather, 2);
+        let (deliveries, counts) = deliveries(weather, 2);
         let near = |count: u64, wanted: u64| count.abs_diff(wanted) < wanted / 5;
         assert!(near(counts.lost, 1_000), "{counts:?}");
         assert!(near(counts.doubled, 450) && near(counts.held, 1_800), "{counts:?}");
         assert_eq!(counts.held, counts.delayed, "{counts:?}");
-        assert_eq!(fates.iter().filter(|delivery| delivery.first.is_none()).count() as u64, counts.lost);
-        assert_eq!(fates.iter().filter(|delivery| delivery.copy.is_some()).count() as u64, counts.doubled);
+        assert_eq!(deliveries.iter().filter(|delivery| delivery.first.is_none()).count() as u64, counts.lost);
+        assert_eq!(
+            deliveries.iter().filter(|delivery| delivery.copy.is_some()).count() as u64,
+            counts.doubled
+        );
     }
 
     #[test]
     fn relay_delays_vary_within_the_configured_jitter() {
         let (delay, jitter) = (Duration::from_millis(30), Duration::from_millis(10));
-        let (fates, counts) = fates(Weather { delay, jitter, ..Weather::default() }, 3);
+        let (deliveries, counts) = deliveries(Weather { delay, jitter, ..Weather::default() }, 3);
         let times: std::collections::BTreeSet<_> =
-            fates.iter().filter_map(|delivery| delivery.first).collect();
+            deliveries.iter().filter_map(|delivery| delivery.first).collect();
         assert!(times.iter().all(|time| *time > delay && *time <= delay + jitter));
         assert!(times.len() > 1_000 && counts.delayed == 10_000);
     }
@@ -263,7 +268,7 @@ mod tests {
     #[test]
     fn the_same_seed_gives_the_same_relay_faults() {
         let weather = Weather { lost_per_mille: 500, jitter: HELD_MAX, ..Weather::default() };
-        assert_eq!(fates(weather, 4), fates(weather, 4));
-        assert_ne!(fates(weather, 4), fates(weather, 5));
+        assert_eq!(deliveries(weather, 4), deliveries(weather, 4));
+        assert_ne!(deliveries(weather, 4), deliveries(weather, 5));
     }
 }

@@ -2,52 +2,56 @@
 
 use std::collections::BTreeSet;
 
-use super::deeds::{Ask, Deed, Told, history};
-use super::world::{Dice, Shape, run};
+use super::deeds::{TextOperation, TextRequest, TextResponse, history};
+use super::world::{HistoryRng, HistoryShape, run};
 use crate::check::{Findings, by_key, search, witness};
 
 const HISTORIES: u64 = 4_000;
 
 /// Decides by brute force whether any order explains all responses. It shares nothing with the search: values are text, and every
 /// version is tried.
-struct Brute<'a> {
-    deeds: Vec<&'a Deed>,
+struct BruteForce<'a> {
+    ops: Vec<&'a TextOperation>,
     /// The versions that appear in requests or responses.
-    told: BTreeSet<u64>,
+    response: BTreeSet<u64>,
 }
 
 /// Version and value. Without a value the key is absent, and the version is that of its last change.
 type Key = (u64, Option<String>);
 
-impl<'a> Brute<'a> {
-    fn new(deeds: &'a [Deed]) -> Self {
-        let mut told = BTreeSet::new();
-        for deed in deeds {
-            if let Ask::Compare(version, _) = deed.ask {
-                told.insert(version);
+impl<'a> BruteForce<'a> {
+    fn new(ops: &'a [TextOperation]) -> Self {
+        let mut response = BTreeSet::new();
+        for op in ops {
+            if let TextRequest::Compare(version, _) = op.request {
+                response.insert(version);
             }
-            if let Told::Stored(version) | Told::Mismatch(version) | Told::Found(version, _) = deed.told {
-                told.insert(version);
+            if let TextResponse::Stored(version)
+            | TextResponse::Mismatch(version)
+            | TextResponse::Found(version, _) = op.response
+            {
+                response.insert(version);
             }
         }
-        Self { deeds: deeds.iter().filter(|deed| deed.told != Told::Refused).collect(), told }
+        Self { ops: ops.iter().filter(|op| op.response != TextResponse::Refused).collect(), response }
     }
 
-    fn explains(&self, done: &mut BTreeSet<usize>, key: &Key) -> bool {
-        let left: Vec<usize> = (0..self.deeds.len()).filter(|at| !done.contains(at)).collect();
-        if left.iter().all(|at| self.deeds[*at].told == Told::Unknown) {
+    fn has_valid_order(&self, done: &mut BTreeSet<usize>, key: &Key) -> bool {
+        let left: Vec<usize> = (0..self.ops.len()).filter(|at| !done.contains(at)).collect();
+        if left.iter().all(|at| self.ops[*at].response == TextResponse::Unknown) {
             return true;
         }
         for at in &left {
             let had_returned = |other: &usize| {
-                let other = self.deeds[*other];
-                other.told != Told::Unknown && other.returned < self.deeds[*at].invoked
+                let other = self.ops[*other];
+                other.response != TextResponse::Unknown && other.returned < self.ops[*at].invoked
             };
             if left.iter().any(had_returned) {
                 continue;
             }
             done.insert(*at);
-            let explained = self.next(self.deeds[*at], key).iter().any(|next| self.explains(done, next));
+            let explained =
+                self.next_states(self.ops[*at], key).iter().any(|next| self.has_valid_order(done, next));
             done.remove(at);
             if explained {
                 return true;
@@ -57,22 +61,26 @@ impl<'a> Brute<'a> {
     }
 
     /// The possible states of the key after this operation.
-    fn next(&self, deed: &Deed, key: &Key) -> Vec<Key> {
+    fn next_states(&self, op: &TextOperation, key: &Key) -> Vec<Key> {
         let (version, value) = key;
         let current = if value.is_some() { *version } else { 0 };
         let old = value.clone().unwrap_or_default();
-        let (fits, new) = match &deed.ask {
-            Ask::Put(new) => (true, Some(Some(new.clone()))),
-            Ask::Append(more) => (true, Some(Some(old + more))),
-            Ask::Compare(wanted, new) if *wanted == current => (true, Some(Some(new.clone()))),
-            Ask::Compare(..) => (deed.told == Told::Mismatch(current) || deed.told == Told::Unknown, None),
-            Ask::Delete => {
-                let fits = deed.told == Told::Deleted(value.is_some()) || deed.told == Told::Unknown;
+        let (fits, new) = match &op.request {
+            TextRequest::Put(new) => (true, Some(Some(new.clone()))),
+            TextRequest::Append(more) => (true, Some(Some(old + more))),
+            TextRequest::Compare(wanted, new) if *wanted == current => (true, Some(Some(new.clone()))),
+            TextRequest::Compare(..) => {
+                (op.response == TextResponse::Mismatch(current) || op.response == TextResponse::Unknown, None)
+            }
+            TextRequest::Delete => {
+                let fits = op.response == TextResponse::Deleted(value.is_some())
+                    || op.response == TextResponse::Unknown;
                 (fits, value.is_some().then_some(None))
             }
-            Ask::Get => {
-                let seen = value.clone().map_or(Told::Absent, |value| Told::Found(*version, value));
-                (deed.told == seen || deed.told == Told::Unknown, None)
+            TextRequest::Get => {
+                let seen =
+                    value.clone().map_or(TextResponse::Absent, |value| TextResponse::Found(*version, value));
+                (op.response == seen || op.response == TextResponse::Unknown, None)
             }
         };
         match (fits, new) {
@@ -80,47 +88,52 @@ impl<'a> Brute<'a> {
             (true, None) => vec![key.clone()],
             // A delete does not report its version.
             (true, Some(None)) => vec![(*version, None)],
-            (true, Some(new)) => match deed.told {
-                Told::Stored(told) if told > *version => vec![(told, new)],
-                Told::Unknown => {
-                    let higher = self.told.iter().copied().filter(|told| told > version);
+            (true, Some(new)) => match op.response {
+                TextResponse::Stored(response) if response > *version => vec![(response, new)],
+                TextResponse::Unknown => {
+                    let higher = self.response.iter().copied().filter(|response| response > version);
                     higher.chain([version + 1]).map(|version| (version, new.clone())).collect()
                 }
-                Told::Stored(_) | Told::Refused | Told::Mismatch(_) | Told::Deleted(_) => Vec::new(),
-                Told::Absent | Told::Found(..) => Vec::new(),
+                TextResponse::Stored(_)
+                | TextResponse::Refused
+                | TextResponse::Mismatch(_)
+                | TextResponse::Deleted(_) => Vec::new(),
+                TextResponse::Absent | TextResponse::Found(..) => Vec::new(),
             },
         }
     }
 }
 
-fn brute(deeds: &[Deed]) -> bool {
-    Brute::new(deeds).explains(&mut BTreeSet::new(), &(0, None))
+fn is_linearizable_by_brute_force(ops: &[TextOperation]) -> bool {
+    BruteForce::new(ops).has_valid_order(&mut BTreeSet::new(), &(0, None))
 }
 
 /// Changes a random response or time.
-fn tamper(deeds: &mut [Deed], dice: &mut Dice) {
-    let at = dice.below(deeds.len() as u64) as usize;
-    let other = deeds[dice.below(deeds.len() as u64) as usize].clone();
-    let deed = &mut deeds[at];
-    match (dice.below(5), &mut deed.told) {
+fn tamper(ops: &mut [TextOperation], rng: &mut HistoryRng) {
+    let at = rng.below(ops.len() as u64) as usize;
+    let other = ops[rng.below(ops.len() as u64) as usize].clone();
+    let op = &mut ops[at];
+    match (rng.below(5), &mut op.response) {
         (0, _) => {
-            let shift = dice.below(60);
-            (deed.invoked, deed.returned) = (deed.invoked + shift, deed.returned + shift);
+            let shift = rng.below(60);
+            (op.invoked, op.returned) = (op.invoked + shift, op.returned + shift);
         }
-        (1, Told::Found(version, _)) => *version = (dice.below(6) + 1) * 100,
-        (2, Told::Found(_, value)) => *value = other.token().unwrap_or("z;").to_string(),
-        (3, Told::Found(_, value)) => value.push_str(other.token().unwrap_or_default()),
-        (_, Told::Found(..)) => deed.told = Told::Absent,
-        (_, Told::Absent) => deed.told = Told::Found(other.index, other.token().unwrap_or("").to_string()),
-        (_, Told::Deleted(existed)) => *existed = !*existed,
-        (_, Told::Mismatch(current)) => *current = dice.below(6) * 100,
-        (1, Told::Stored(_)) if matches!(deed.ask, Ask::Compare(..)) => {
-            deed.told = Told::Mismatch(other.index)
+        (1, TextResponse::Found(version, _)) => *version = (rng.below(6) + 1) * 100,
+        (2, TextResponse::Found(_, value)) => *value = other.token().unwrap_or("z;").to_string(),
+        (3, TextResponse::Found(_, value)) => value.push_str(other.token().unwrap_or_default()),
+        (_, TextResponse::Found(..)) => op.response = TextResponse::Absent,
+        (_, TextResponse::Absent) => {
+            op.response = TextResponse::Found(other.index, other.token().unwrap_or("").to_string())
         }
-        (2, Told::Stored(_)) => deed.told = Told::Unknown,
-        (_, Told::Stored(version)) => *version = (dice.below(6) + 1) * 100,
-        (_, Told::Unknown) if deed.ask == Ask::Put(String::new()) => {}
-        (_, Told::Unknown | Told::Refused) => deed.told = Told::Refused,
+        (_, TextResponse::Deleted(existed)) => *existed = !*existed,
+        (_, TextResponse::Mismatch(current)) => *current = rng.below(6) * 100,
+        (1, TextResponse::Stored(_)) if matches!(op.request, TextRequest::Compare(..)) => {
+            op.response = TextResponse::Mismatch(other.index)
+        }
+        (2, TextResponse::Stored(_)) => op.response = TextResponse::Unknown,
+        (_, TextResponse::Stored(version)) => *version = (rng.below(6) + 1) * 100,
+        (_, TextResponse::Unknown) if op.request == TextRequest::Put(String::new()) => {}
+        (_, TextResponse::Unknown | TextResponse::Refused) => op.response = TextResponse::Refused,
     }
 }
 
@@ -128,25 +141,24 @@ fn tamper(deeds: &mut [Deed], dice: &mut Dice) {
 fn the_search_checker_agrees_with_brute_force() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES {
-        let mut dice = Dice::new(seed, 2);
-        let keys = dice.pick(&[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
-        let (clients, operations) =
-            dice.pick(&[(2, 2), (2, 3), (3, 2), (5, 1), (1, 5), (6, 1)]).expect("six");
+        let mut rng = HistoryRng::new(seed, 2);
+        let keys = rng.pick(&[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
+        let (clients, operations) = rng.pick(&[(2, 2), (2, 3), (3, 2), (5, 1), (1, 5), (6, 1)]).expect("six");
         let last = clients * operations < 6;
-        let shape = Shape { clients, operations, keys, unknown: dice.below(7), stride: 100, last };
-        let mut deeds = run(shape, seed);
-        for _ in 0..dice.below(3) {
-            tamper(&mut deeds, &mut dice);
+        let shape = HistoryShape { clients, operations, keys, unknown: rng.below(7), stride: 100, last };
+        let mut ops = run(shape, seed);
+        for _ in 0..rng.below(3) {
+            tamper(&mut ops, &mut rng);
         }
-        let expected = brute(&deeds);
-        let history = history(&deeds);
-        for key_history in by_key::lanes(&history) {
+        let expected = is_linearizable_by_brute_force(&ops);
+        let history = history(&ops);
+        for key_history in by_key::split_by_key(&history) {
             let possible_values = key_history.possible_values();
             for possible_values in [None, possible_values.as_ref()] {
                 let mut findings = Findings::default();
                 let windows = search::check(&key_history, possible_values, &mut findings);
                 assert_eq!(windows.unknown, 0, "seed {seed}");
-                assert_eq!(findings.is_clean(), expected, "seed {seed}: {deeds:#?}\n{findings:?}");
+                assert_eq!(findings.is_clean(), expected, "seed {seed}: {ops:#?}\n{findings:?}");
             }
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));
@@ -159,36 +171,38 @@ fn the_search_checker_agrees_with_brute_force() {
 fn the_witness_checker_agrees_with_brute_force_on_sequential_histories() {
     let (mut good, mut bad) = (0, 0);
     for seed in 0..HISTORIES / 2 {
-        let mut dice = Dice::new(seed, 3);
-        let keys = dice.pick(&[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
-        let shape = Shape { clients: 1, operations: 5, keys, unknown: 0, stride: 100, last: true };
-        let mut deeds = run(shape, seed);
-        deeds.retain(|deed| deed.told != Told::Refused);
-        deeds.windows(2).for_each(|pair| assert!(pair[0].returned <= pair[1].invoked, "seed {seed}"));
-        let changed = deeds.len() - 1;
-        if dice.below(2) == 0 {
-            lie_about(&mut deeds, changed);
+        let mut rng = HistoryRng::new(seed, 3);
+        let keys = rng.pick(&[&["log-0"], &["reg-0"], &["mix-0"]]).expect("three");
+        let shape = HistoryShape { clients: 1, operations: 5, keys, unknown: 0, stride: 100, last: true };
+        let mut ops = run(shape, seed);
+        ops.retain(|op| op.response != TextResponse::Refused);
+        ops.windows(2).for_each(|pair| assert!(pair[0].returned <= pair[1].invoked, "seed {seed}"));
+        let changed = ops.len() - 1;
+        if rng.below(2) == 0 {
+            falsify_response(&mut ops, changed);
         }
         // Concurrent operations could be swapped, so make them sequential.
-        for (at, deed) in deeds.iter_mut().enumerate() {
-            (deed.invoked, deed.returned) = (at as u64 * 10, at as u64 * 10 + 5);
+        for (at, op) in ops.iter_mut().enumerate() {
+            (op.invoked, op.returned) = (at as u64 * 10, at as u64 * 10 + 5);
         }
-        let expected = brute(&deeds);
-        let history = history(&deeds);
-        for key_history in by_key::lanes(&history) {
+        let expected = is_linearizable_by_brute_force(&ops);
+        let history = history(&ops);
+        for key_history in by_key::split_by_key(&history) {
             let mut findings = Findings::default();
             witness::check(&key_history, key_history.possible_values().as_ref(), &mut findings);
-            assert_eq!(findings.is_clean(), expected, "seed {seed}: {deeds:#?}\n{findings:?}");
+            assert_eq!(findings.is_clean(), expected, "seed {seed}: {ops:#?}\n{findings:?}");
         }
         (good, bad) = (good + u64::from(expected), bad + u64::from(!expected));
     }
     assert!(good > HISTORIES / 8 && bad > HISTORIES / 8, "{good} are linearizable, {bad} are not");
 }
 
-fn lie_about(deeds: &mut [Deed], at: usize) {
-    deeds[at].told = match &deeds[at].told {
-        Told::Absent => Told::Found(100, "z;".into()),
-        Told::Found(version, value) if version % 200 == 0 => Told::Found(version - 100, value.clone()),
-        _ => Told::Absent,
+fn falsify_response(ops: &mut [TextOperation], at: usize) {
+    ops[at].response = match &ops[at].response {
+        TextResponse::Absent => TextResponse::Found(100, "z;".into()),
+        TextResponse::Found(version, value) if version % 200 == 0 => {
+            TextResponse::Found(version - 100, value.clone())
+        }
+        _ => TextResponse::Absent,
     };
 }

@@ -1,7 +1,7 @@
 //! Hand-written cases: correct histories are not flagged, and each checker that can see a violation counts it once, under its
 //! kind.
 
-use super::deeds::{Ask, Deed, Told, history};
+use super::deeds::{TextOperation, TextRequest, TextResponse, history};
 use crate::check::Kind::{
     self, Doubled, Lost, Miscompared, NeverSent, NoOrder, Reordered, StaleRead, TornRead,
 };
@@ -10,15 +10,15 @@ use crate::check::{Budget, Checks, Findings, check};
 const LOG: &str = "log";
 const REGISTER: &str = "register";
 
-fn deed(
+fn text_operation(
     key: &'static str,
     number: u32,
-    ask: Ask,
+    request: TextRequest,
     (invoked, returned): (u64, u64),
     index: u64,
-    told: Told,
-) -> Deed {
-    Deed { client: 1, number, key, ask, invoked, returned, index, told, is_last: false }
+    response: TextResponse,
+) -> TextOperation {
+    TextOperation { client: 1, number, key, request, invoked, returned, index, response, is_last: false }
 }
 
 fn token(number: u32) -> String {
@@ -29,32 +29,40 @@ fn text(numbers: &[u32]) -> String {
     numbers.iter().map(|number| token(*number)).collect()
 }
 
-fn append(number: u32, times: (u64, u64), index: u64) -> Deed {
-    deed(LOG, number, Ask::Append(token(number)), times, index, Told::Stored(index))
+fn append(number: u32, times: (u64, u64), index: u64) -> TextOperation {
+    text_operation(LOG, number, TextRequest::Append(token(number)), times, index, TextResponse::Stored(index))
 }
 
-fn put(number: u32, times: (u64, u64), index: u64) -> Deed {
-    deed(REGISTER, number, Ask::Put(token(number)), times, index, Told::Stored(index))
+fn put(number: u32, times: (u64, u64), index: u64) -> TextOperation {
+    text_operation(
+        REGISTER,
+        number,
+        TextRequest::Put(token(number)),
+        times,
+        index,
+        TextResponse::Stored(index),
+    )
 }
 
 /// A read of these tokens at this version, from the state at `index`.
-fn get(key: &'static str, times: (u64, u64), index: u64, (version, numbers): (u64, &[u32])) -> Deed {
-    let told = if numbers.is_empty() { Told::Absent } else { Told::Found(version, text(numbers)) };
-    deed(key, 90 + times.0 as u32, Ask::Get, times, index, told)
+fn get(key: &'static str, times: (u64, u64), index: u64, (version, numbers): (u64, &[u32])) -> TextOperation {
+    let response =
+        if numbers.is_empty() { TextResponse::Absent } else { TextResponse::Found(version, text(numbers)) };
+    text_operation(key, 90 + times.0 as u32, TextRequest::Get, times, index, response)
 }
 
-fn last(key: &'static str, seen: (u64, &[u32])) -> Deed {
-    Deed { is_last: true, ..get(key, (1_000, 1_001), 20, seen) }
+fn last(key: &'static str, seen: (u64, &[u32])) -> TextOperation {
+    TextOperation { is_last: true, ..get(key, (1_000, 1_001), 20, seen) }
 }
 
 /// Three appends one after the other, a fourth unknown, a fifth refused, and reads in between.
-fn log() -> Vec<Deed> {
+fn log() -> Vec<TextOperation> {
     vec![
         append(1, (0, 10), 5),
         append(2, (20, 30), 6),
         append(3, (40, 50), 9),
-        Deed { told: Told::Unknown, ..append(4, (45, 90), 0) },
-        Deed { told: Told::Refused, ..append(5, (60, 70), 0) },
+        TextOperation { response: TextResponse::Unknown, ..append(4, (45, 90), 0) },
+        TextOperation { response: TextResponse::Refused, ..append(5, (60, 70), 0) },
         get(LOG, (1, 2), 4, (0, &[])),
         get(LOG, (12, 13), 5, (5, &[1])),
         get(LOG, (35, 60), 7, (6, &[1, 2])),
@@ -64,12 +72,12 @@ fn log() -> Vec<Deed> {
 }
 
 /// Two puts one after the other, a third unknown, a fourth refused.
-fn register() -> Vec<Deed> {
+fn register() -> Vec<TextOperation> {
     vec![
         put(1, (0, 10), 3),
         put(2, (20, 30), 4),
-        Deed { told: Told::Unknown, ..put(3, (25, 90), 0) },
-        Deed { told: Told::Refused, ..put(4, (25, 26), 0) },
+        TextOperation { response: TextResponse::Unknown, ..put(3, (25, 90), 0) },
+        TextOperation { response: TextResponse::Refused, ..put(4, (25, 26), 0) },
         get(REGISTER, (11, 12), 3, (3, &[1])),
         get(REGISTER, (21, 22), 3, (3, &[1])),
         get(REGISTER, (31, 32), 4, (4, &[2])),
@@ -78,16 +86,16 @@ fn register() -> Vec<Deed> {
 }
 
 /// The append-only history without its reads, and with another final value.
-fn log_that_ends_as(numbers: &[u32]) -> Vec<Deed> {
-    let mut deeds = log();
-    deeds.retain(|deed| deed.ask != Ask::Get);
-    deeds.push(last(LOG, (9, numbers)));
-    deeds
+fn appends_ending_as(numbers: &[u32]) -> Vec<TextOperation> {
+    let mut ops = log();
+    ops.retain(|op| op.request != TextRequest::Get);
+    ops.push(last(LOG, (9, numbers)));
+    ops
 }
 
-fn with(mut deeds: Vec<Deed>, more: Deed) -> Vec<Deed> {
-    deeds.push(more);
-    deeds
+fn with(mut ops: Vec<TextOperation>, more: TextOperation) -> Vec<TextOperation> {
+    ops.push(more);
+    ops
 }
 
 fn kinds(findings: &Findings) -> Vec<(&'static str, u64)> {
@@ -104,8 +112,8 @@ fn counts(expected: &[(Kind, u64)]) -> Vec<(&'static str, u64)> {
 
 /// Checks the order checker's findings, and whether the witness and search checkers find anything.
 #[track_caller]
-fn found(deeds: &[Deed], order: &[(Kind, u64)], witness: bool, search: bool) {
-    let verdict = check(&history(deeds));
+fn assert_findings(ops: &[TextOperation], order: &[(Kind, u64)], witness: bool, search: bool) {
+    let verdict = check(&history(ops));
     assert_eq!(kinds(&verdict.order), counts(order), "{verdict}");
     assert_eq!(!verdict.witness.is_clean(), witness, "{verdict}");
     assert_eq!(kinds(&verdict.search), counts(if search { &[(NoOrder, 1)] } else { &[] }), "{verdict}");
@@ -114,153 +122,160 @@ fn found(deeds: &[Deed], order: &[(Kind, u64)], witness: bool, search: bool) {
 
 #[test]
 fn linearizable_histories_are_not_flagged() {
-    found(&log(), &[], false, false);
-    found(&register(), &[], false, false);
+    assert_findings(&log(), &[], false, false);
+    assert_findings(&register(), &[], false, false);
 }
 
 #[test]
 fn a_write_without_a_response_may_take_effect_once() {
-    let mut deeds = log();
-    deeds.pop();
-    found(&with(deeds, last(LOG, (12, &[1, 2, 3, 4]))), &[], false, false);
-    let mut deeds = register();
-    deeds.pop();
-    found(&with(deeds, last(REGISTER, (7, &[3]))), &[], false, false);
+    let mut ops = log();
+    ops.pop();
+    assert_findings(&with(ops, last(LOG, (12, &[1, 2, 3, 4]))), &[], false, false);
+    let mut ops = register();
+    ops.pop();
+    assert_findings(&with(ops, last(REGISTER, (7, &[3]))), &[], false, false);
 }
 
 #[test]
 fn a_missing_acknowledged_append_is_flagged_as_lost() {
-    found(&log_that_ends_as(&[1, 3]), &[(Lost, 1)], true, true);
-    found(&log_that_ends_as(&[]), &[(Lost, 3)], true, true);
-    let mut deeds = log();
-    deeds.pop();
+    assert_findings(&appends_ending_as(&[1, 3]), &[(Lost, 1)], true, true);
+    assert_findings(&appends_ending_as(&[]), &[(Lost, 3)], true, true);
+    let mut ops = log();
+    ops.pop();
     // Earlier reads had seen the missing token.
-    found(&with(deeds, last(LOG, (9, &[1, 3]))), &[(Lost, 1), (TornRead, 2)], true, true);
+    assert_findings(&with(ops, last(LOG, (9, &[1, 3]))), &[(Lost, 1), (TornRead, 2)], true, true);
 }
 
 #[test]
 fn an_append_that_appears_twice_is_flagged_as_doubled() {
     for numbers in [&[1, 2, 2, 3][..], &[1, 2, 3, 1], &[1, 2, 3, 4, 4]] {
-        found(&log_that_ends_as(numbers), &[(Doubled, 1)], true, true);
+        assert_findings(&appends_ending_as(numbers), &[(Doubled, 1)], true, true);
     }
 }
 
 #[test]
 fn swapped_appends_are_flagged_unless_they_were_concurrent() {
-    found(&log_that_ends_as(&[1, 3, 2]), &[(Reordered, 1)], true, true);
+    assert_findings(&appends_ending_as(&[1, 3, 2]), &[(Reordered, 1)], true, true);
     // The fourth was sent after two others had been acknowledged, and concurrently with the third.
-    found(&log_that_ends_as(&[4, 1, 2, 3]), &[(Reordered, 2)], true, true);
-    found(&log_that_ends_as(&[1, 2, 4, 3]), &[], false, false);
+    assert_findings(&appends_ending_as(&[4, 1, 2, 3]), &[(Reordered, 2)], true, true);
+    assert_findings(&appends_ending_as(&[1, 2, 4, 3]), &[], false, false);
 }
 
 #[test]
 fn versions_that_contradict_the_append_order_are_flagged() {
-    let mut deeds = log_that_ends_as(&[1, 2, 3]);
-    deeds[1].told = Told::Stored(10);
-    found(&deeds, &[(Reordered, 1)], true, true);
+    let mut ops = appends_ending_as(&[1, 2, 3]);
+    ops[1].response = TextResponse::Stored(10);
+    assert_findings(&ops, &[(Reordered, 1)], true, true);
 }
 
 #[test]
 fn a_value_that_was_never_sent_or_was_refused_is_flagged() {
-    found(&log_that_ends_as(&[1, 2, 3, 77]), &[(NeverSent, 1)], true, true);
-    found(&log_that_ends_as(&[1, 2, 3, 5]), &[(NeverSent, 1)], true, true);
-    let mut deeds = log_that_ends_as(&[]);
-    let end = deeds.last_mut().expect("a last get");
-    end.told = Told::Found(9, text(&[1, 2, 3]) + "c1-00");
-    found(&deeds, &[(NeverSent, 1)], true, true);
+    assert_findings(&appends_ending_as(&[1, 2, 3, 77]), &[(NeverSent, 1)], true, true);
+    assert_findings(&appends_ending_as(&[1, 2, 3, 5]), &[(NeverSent, 1)], true, true);
+    let mut ops = appends_ending_as(&[]);
+    let end = ops.last_mut().expect("a last get");
+    end.response = TextResponse::Found(9, text(&[1, 2, 3]) + "c1-00");
+    assert_findings(&ops, &[(NeverSent, 1)], true, true);
 }
 
 #[test]
 fn a_read_that_misses_an_acknowledged_write_is_flagged_as_stale() {
-    found(&with(log(), get(LOG, (31, 32), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
-    found(&with(log(), get(LOG, (31, 32), 6, (0, &[]))), &[(StaleRead, 1)], true, true);
-    found(&with(log(), get(LOG, (29, 32), 5, (5, &[1]))), &[], false, false);
+    assert_findings(&with(log(), get(LOG, (31, 32), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
+    assert_findings(&with(log(), get(LOG, (31, 32), 6, (0, &[]))), &[(StaleRead, 1)], true, true);
+    assert_findings(&with(log(), get(LOG, (29, 32), 5, (5, &[1]))), &[], false, false);
 }
 
 #[test]
 fn a_read_that_sees_less_than_an_earlier_read_is_flagged_as_stale() {
     // While the second append was in flight one read saw it, and a later one did not.
-    let deeds = with(log(), get(LOG, (21, 22), 6, (6, &[1, 2])));
-    found(&with(deeds, get(LOG, (23, 24), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
+    let ops = with(log(), get(LOG, (21, 22), 6, (6, &[1, 2])));
+    assert_findings(&with(ops, get(LOG, (23, 24), 6, (5, &[1]))), &[(StaleRead, 1)], true, true);
 }
 
 #[test]
 fn a_read_of_a_value_that_the_key_never_had_is_flagged_as_torn() {
     for numbers in [&[1, 3][..], &[3, 2, 1]] {
-        found(&with(log(), get(LOG, (61, 62), 9, (9, numbers))), &[(TornRead, 1)], true, true);
+        assert_findings(&with(log(), get(LOG, (61, 62), 9, (9, numbers))), &[(TornRead, 1)], true, true);
     }
-    found(&with(log(), get(LOG, (61, 62), 9, (8, &[1, 2, 3]))), &[(TornRead, 1)], true, true);
+    assert_findings(&with(log(), get(LOG, (61, 62), 9, (8, &[1, 2, 3]))), &[(TornRead, 1)], true, true);
 }
 
 #[test]
 fn a_read_before_the_write_was_sent_is_flagged() {
-    found(&with(log(), get(LOG, (15, 19), 6, (6, &[1, 2]))), &[(NeverSent, 1)], true, true);
+    assert_findings(&with(log(), get(LOG, (15, 19), 6, (6, &[1, 2]))), &[(NeverSent, 1)], true, true);
     // It also orders the second write, which was sent later, after a version that was already seen.
     let expected = [(Reordered, 1), (NeverSent, 1), (StaleRead, 1)];
-    found(&with(register(), get(REGISTER, (15, 19), 4, (4, &[2]))), &expected, true, true);
+    assert_findings(&with(register(), get(REGISTER, (15, 19), 4, (4, &[2]))), &expected, true, true);
 }
 
 #[test]
 fn a_final_read_that_misses_the_last_put_is_flagged_as_lost() {
     for end in [(3, &[1][..]), (0, &[])] {
-        let mut deeds = register();
-        deeds.pop();
-        found(&with(deeds, last(REGISTER, end)), &[(Lost, 1)], true, true);
+        let mut ops = register();
+        ops.pop();
+        assert_findings(&with(ops, last(REGISTER, end)), &[(Lost, 1)], true, true);
     }
 }
 
 #[test]
 fn a_put_seen_with_two_versions_is_flagged_as_doubled() {
-    let mut deeds = register();
-    deeds.pop();
-    found(&with(deeds, last(REGISTER, (6, &[1]))), &[(Doubled, 1)], true, true);
-    let mut deeds = register();
-    deeds.pop();
+    let mut ops = register();
+    ops.pop();
+    assert_findings(&with(ops, last(REGISTER, (6, &[1]))), &[(Doubled, 1)], true, true);
+    let mut ops = register();
+    ops.pop();
     for times in [(50, 51), (52, 53)] {
-        deeds.push(get(REGISTER, times, 8, (8, &[2])));
+        ops.push(get(REGISTER, times, 8, (8, &[2])));
     }
-    found(&with(deeds, last(REGISTER, (9, &[3]))), &[(Doubled, 1)], true, true);
+    assert_findings(&with(ops, last(REGISTER, (9, &[3]))), &[(Doubled, 1)], true, true);
 }
 
 #[test]
 fn stale_and_foreign_values_of_a_register_are_flagged() {
-    found(&with(register(), get(REGISTER, (31, 32), 4, (3, &[1]))), &[(StaleRead, 1)], true, true);
+    assert_findings(&with(register(), get(REGISTER, (31, 32), 4, (3, &[1]))), &[(StaleRead, 1)], true, true);
     for number in [77, 4] {
-        found(&with(register(), get(REGISTER, (33, 34), 4, (4, &[number]))), &[(NeverSent, 1)], true, true);
+        assert_findings(
+            &with(register(), get(REGISTER, (33, 34), 4, (4, &[number]))),
+            &[(NeverSent, 1)],
+            true,
+            true,
+        );
     }
-    found(&with(register(), get(REGISTER, (33, 34), 4, (4, &[3]))), &[(TornRead, 1)], true, true);
+    assert_findings(&with(register(), get(REGISTER, (33, 34), 4, (4, &[3]))), &[(TornRead, 1)], true, true);
 }
 
 #[test]
 fn put_versions_that_contradict_real_time_are_flagged() {
-    let deeds = vec![put(1, (0, 10), 3), put(2, (20, 30), 2), last(REGISTER, (3, &[1]))];
-    found(&deeds, &[(Reordered, 1)], true, true);
+    let ops = vec![put(1, (0, 10), 3), put(2, (20, 30), 2), last(REGISTER, (3, &[1]))];
+    assert_findings(&ops, &[(Reordered, 1)], true, true);
 }
 
 #[test]
 fn without_a_final_read_stale_reads_are_still_found_by_witness_and_search() {
-    let mut deeds = log();
-    deeds.pop();
-    let verdict = check(&history(&deeds));
+    let mut ops = log();
+    ops.pop();
+    let verdict = check(&history(&ops));
     assert!(verdict.is_clean() && verdict.checks.ordered == 0, "{verdict}");
-    deeds.push(get(LOG, (63, 64), 9, (6, &[1, 2])));
-    let verdict = check(&history(&deeds));
+    ops.push(get(LOG, (63, 64), 9, (6, &[1, 2])));
+    let verdict = check(&history(&ops));
     assert_eq!((verdict.witness.count(StaleRead), verdict.search.count(NoOrder)), (1, 1), "{verdict}");
 }
 
 #[test]
 fn impossible_compare_and_delete_results_are_flagged() {
-    let swap = |version, number, times, index, told| {
-        deed(REGISTER, number, Ask::Compare(version, token(number)), times, index, told)
+    let swap = |version, number, times, index, response| {
+        text_operation(REGISTER, number, TextRequest::Compare(version, token(number)), times, index, response)
     };
-    let remove = |times, existed| deed(REGISTER, 80, Ask::Delete, times, 9, Told::Deleted(existed));
+    let remove = |times, existed| {
+        text_operation(REGISTER, 80, TextRequest::Delete, times, 9, TextResponse::Deleted(existed))
+    };
     for (more, right) in [
-        (swap(4, 9, (40, 50), 9, Told::Stored(9)), true),
-        (swap(3, 9, (40, 50), 9, Told::Stored(9)), false),
-        (swap(0, 9, (40, 50), 9, Told::Stored(9)), false),
-        (swap(3, 9, (40, 50), 9, Told::Mismatch(4)), true),
-        (swap(3, 9, (40, 50), 9, Told::Mismatch(3)), false),
-        (swap(3, 9, (40, 50), 9, Told::Mismatch(0)), false),
+        (swap(4, 9, (40, 50), 9, TextResponse::Stored(9)), true),
+        (swap(3, 9, (40, 50), 9, TextResponse::Stored(9)), false),
+        (swap(0, 9, (40, 50), 9, TextResponse::Stored(9)), false),
+        (swap(3, 9, (40, 50), 9, TextResponse::Mismatch(4)), true),
+        (swap(3, 9, (40, 50), 9, TextResponse::Mismatch(3)), false),
+        (swap(3, 9, (40, 50), 9, TextResponse::Mismatch(0)), false),
         (remove((40, 50), true), true),
         (remove((40, 50), false), false),
     ] {
@@ -273,25 +288,27 @@ fn impossible_compare_and_delete_results_are_flagged() {
 
 #[test]
 fn a_key_with_two_equal_appends_skips_the_order_checker_but_not_the_others() {
-    let deeds = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1, 1]))];
-    let verdict = check(&history(&deeds));
+    let ops = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1, 1]))];
+    let verdict = check(&history(&ops));
     assert!(
         verdict.is_clean() && (verdict.checks.ordered, verdict.checks.answers.checks) == (0, 3),
         "{verdict}"
     );
-    let deeds = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1]))];
-    let verdict = check(&history(&deeds));
+    let ops = [append(1, (0, 10), 5), append(1, (20, 30), 6), last(LOG, (6, &[1]))];
+    let verdict = check(&history(&ops));
     assert!(!verdict.witness.is_clean() && !verdict.search.is_clean(), "{verdict}");
 }
 
 /// Forty appends without a response, and a value that none of them wrote: there are too many orders to try.
 #[test]
 fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
-    let mut deeds: Vec<Deed> =
-        (1..=40).map(|number| Deed { told: Told::Unknown, ..append(number, (0, 1), 0) }).collect();
-    let strange = deed(LOG, 99, Ask::Get, (10, 11), 0, Told::Found(0, "z".repeat(4_000)));
-    deeds.push(strange);
-    let verdict = check(&history(&deeds));
+    let mut ops: Vec<TextOperation> = (1..=40)
+        .map(|number| TextOperation { response: TextResponse::Unknown, ..append(number, (0, 1), 0) })
+        .collect();
+    let strange =
+        text_operation(LOG, 99, TextRequest::Get, (10, 11), 0, TextResponse::Found(0, "z".repeat(4_000)));
+    ops.push(strange);
+    let verdict = check(&history(&ops));
     assert_eq!(verdict.checks.windows, Budget { checks: 1, unknown: 1 }, "{verdict}");
     assert!(
         verdict.is_clean() && !verdict.passed() && verdict.to_string().contains("of a kind is unknown"),
@@ -303,12 +320,15 @@ fn a_search_that_exceeds_its_budget_is_unknown_and_fails_the_verdict() {
 /// checked, and each counts as unknown.
 #[test]
 fn each_response_that_the_witness_cannot_check_counts_as_unknown() {
-    let mut deeds = vec![append(1, (0, 10), 5)];
-    deeds.extend((1..=64).map(|number| Deed { told: Told::Unknown, ..append(100 + number, (20, 21), 0) }));
-    deeds.extend((2..=4).map(|number| {
+    let mut ops = vec![append(1, (0, 10), 5)];
+    ops.extend((1..=64).map(|number| TextOperation {
+        response: TextResponse::Unknown,
+        ..append(100 + number, (20, 21), 0)
+    }));
+    ops.extend((2..=4).map(|number| {
         append(number, (20 * u64::from(number), 20 * u64::from(number) + 10), 100 + u64::from(number))
     }));
-    let verdict = check(&history(&deeds));
+    let verdict = check(&history(&ops));
     assert_eq!(verdict.checks.answers, Budget { checks: 4, unknown: 3 }, "{verdict}");
 }
 

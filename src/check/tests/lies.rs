@@ -1,8 +1,8 @@
 //! One violation injected into a correct history, and the checkers that must find it. Each is injected into dozens of histories;
 //! every message has the seed.
 
-use super::deeds::{Ask, Deed, Told, history};
-use super::world::{Dice, SHAPE, Shape, run};
+use super::deeds::{TextOperation, TextRequest, TextResponse, history};
+use super::world::{HistoryRng, HistoryShape, SHAPE, run};
 use crate::check::{Checks, check};
 
 const SEEDS: u64 = 40;
@@ -16,10 +16,10 @@ const WITNESS: [bool; 3] = [false, true, false];
 fn generated_linearizable_histories_are_never_flagged() {
     let shapes = [
         SHAPE,
-        Shape { unknown: 0, ..SHAPE },
-        Shape { unknown: 4, clients: 4, ..SHAPE },
-        Shape { clients: 8, operations: 100, unknown: 0, ..SHAPE },
-        Shape { last: false, clients: 3, ..SHAPE },
+        HistoryShape { unknown: 0, ..SHAPE },
+        HistoryShape { unknown: 4, clients: 4, ..SHAPE },
+        HistoryShape { clients: 8, operations: 100, unknown: 0, ..SHAPE },
+        HistoryShape { last: false, clients: 3, ..SHAPE },
     ];
     for (number, shape) in shapes.into_iter().enumerate() {
         let mut checks = Checks::default();
@@ -35,15 +35,19 @@ fn generated_linearizable_histories_are_never_flagged() {
 
 /// Injects the violation into many histories. The expected checkers must find it each time.
 #[track_caller]
-fn told(shape: Shape, [order, witness, search]: [bool; 3], lie: impl Fn(&mut Vec<Deed>, &mut Dice) -> bool) {
+fn check_injection_is_found(
+    shape: HistoryShape,
+    [order, witness, search]: [bool; 3],
+    inject: impl Fn(&mut Vec<TextOperation>, &mut HistoryRng) -> bool,
+) {
     let mut count = 0;
     for seed in 0..SEEDS {
-        let mut deeds = run(shape, seed);
-        if !lie(&mut deeds, &mut Dice::new(seed, 1)) {
+        let mut ops = run(shape, seed);
+        if !inject(&mut ops, &mut HistoryRng::new(seed, 1)) {
             continue;
         }
         count += 1;
-        let verdict = check(&history(&deeds));
+        let verdict = check(&history(&ops));
         assert!(!order || !verdict.order.is_clean(), "seed {seed}: not seen by order\n{verdict}");
         assert!(!witness || !verdict.witness.is_clean(), "seed {seed}: not seen by witness\n{verdict}");
         assert!(!search || !verdict.search.is_clean(), "seed {seed}: not seen by search\n{verdict}");
@@ -52,29 +56,29 @@ fn told(shape: Shape, [order, witness, search]: [bool; 3], lie: impl Fn(&mut Vec
     assert!(count > SEEDS / 3, "only {count} histories allowed the injection");
 }
 
-fn places(deeds: &[Deed], wanted: impl Fn(&Deed) -> bool) -> Vec<usize> {
-    (0..deeds.len()).filter(|at| wanted(&deeds[*at])).collect()
+fn positions_where(ops: &[TextOperation], wanted: impl Fn(&TextOperation) -> bool) -> Vec<usize> {
+    (0..ops.len()).filter(|at| wanted(&ops[*at])).collect()
 }
 
-fn is_append_only(deed: &Deed) -> bool {
-    deed.key.starts_with("log")
+fn is_append_only(op: &TextOperation) -> bool {
+    op.key.starts_with("log")
 }
 
-fn is_register(deed: &Deed) -> bool {
-    deed.key.starts_with("reg")
+fn is_register(op: &TextOperation) -> bool {
+    op.key.starts_with("reg")
 }
 
 /// The pairs of operations on one key in which the second began after the first had returned.
 fn pairs(
-    deeds: &[Deed],
-    first: impl Fn(&Deed) -> bool,
-    second: impl Fn(&Deed, &Deed) -> bool,
+    ops: &[TextOperation],
+    first: impl Fn(&TextOperation) -> bool,
+    second: impl Fn(&TextOperation, &TextOperation) -> bool,
 ) -> Vec<(usize, usize)> {
     let mut pairs = Vec::new();
-    for one in places(deeds, first) {
-        let follows = |deed: &Deed| deed.key == deeds[one].key && deed.invoked > deeds[one].returned;
+    for one in positions_where(ops, first) {
+        let follows = |op: &TextOperation| op.key == ops[one].key && op.invoked > ops[one].returned;
         pairs.extend(
-            places(deeds, |deed| follows(deed) && second(&deeds[one], deed))
+            positions_where(ops, |op| follows(op) && second(&ops[one], op))
                 .into_iter()
                 .map(|other| (one, other)),
         );
@@ -83,31 +87,31 @@ fn pairs(
 }
 
 /// Changes the value that each get of `key` found.
-fn reword(deeds: &mut [Deed], key: &str, change: impl Fn(&str) -> String) {
-    for deed in deeds.iter_mut().filter(|deed| deed.key == key) {
-        if let Told::Found(_, value) = &mut deed.told {
+fn change_read_values(ops: &mut [TextOperation], key: &str, change: impl Fn(&str) -> String) {
+    for op in ops.iter_mut().filter(|op| op.key == key) {
+        if let TextResponse::Found(_, value) = &mut op.response {
             *value = change(value);
         }
     }
 }
 
 /// The response of a get just before the write at `position`, as far as the reads show it.
-fn before(deeds: &[Deed], place: usize) -> Option<Told> {
-    let key = deeds[place].key;
-    let version = deeds[place].stored()?;
+fn response_before(ops: &[TextOperation], position: usize) -> Option<TextResponse> {
+    let key = ops[position].key;
+    let version = ops[position].stored()?;
     let mut older =
-        deeds.iter().filter(|deed| deed.key == key && deed.found().is_some_and(|(found, _)| found < version));
-    Some(older.next_back().map_or(Told::Absent, |deed| deed.told.clone()))
+        ops.iter().filter(|op| op.key == key && op.found().is_some_and(|(found, _)| found < version));
+    Some(older.next_back().map_or(TextResponse::Absent, |op| op.response.clone()))
 }
 
 #[test]
 fn an_injected_stale_read_is_found_by_all_checkers() {
-    for kind in [is_log as fn(&Deed) -> bool, is_register] {
-        told(SHAPE, ALL, |deeds, dice| {
-            let write = |deed: &Deed| kind(deed) && deed.stored().is_some();
-            let pairs = pairs(deeds, write, |_, deed| !deed.is_last && deed.found().is_some());
-            let Some((write, read)) = dice.pick(&pairs) else { return false };
-            deeds[read].told = before(deeds, write).expect("it was stored");
+    for kind in [is_log as fn(&TextOperation) -> bool, is_register] {
+        check_injection_is_found(SHAPE, ALL, |ops, rng| {
+            let write = |op: &TextOperation| kind(op) && op.stored().is_some();
+            let pairs = pairs(ops, write, |_, op| !op.is_last && op.found().is_some());
+            let Some((write, read)) = rng.pick(&pairs) else { return false };
+            ops[read].response = response_before(ops, write).expect("it was stored");
             true
         });
     }
@@ -115,36 +119,36 @@ fn an_injected_stale_read_is_found_by_all_checkers() {
 
 #[test]
 fn an_injected_lost_append_is_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let Some(append) = dice.pick(&places(deeds, |deed| is_append_only(deed) && deed.is_acked_write()))
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let Some(append) = rng.pick(&positions_where(ops, |op| is_append_only(op) && op.is_acked_write()))
         else {
             return false;
         };
-        let (key, token) = (deeds[append].key, deeds[append].token().expect("an append").to_string());
-        reword(deeds, key, |value| value.replace(&token, ""));
+        let (key, token) = (ops[append].key, ops[append].token().expect("an append").to_string());
+        change_read_values(ops, key, |value| value.replace(&token, ""));
         true
     });
 }
 
 #[test]
 fn an_injected_lost_put_is_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let is_put = |deed: &Deed| is_register(deed) && deed.stored().is_some();
-        let pairs = pairs(deeds, is_put, |_, deed| deed.is_last);
-        let Some((write, last)) = dice.pick(&pairs) else { return false };
-        deeds[last].told = before(deeds, write).expect("it was stored");
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let is_put = |op: &TextOperation| is_register(op) && op.stored().is_some();
+        let pairs = pairs(ops, is_put, |_, op| op.is_last);
+        let Some((write, last)) = rng.pick(&pairs) else { return false };
+        ops[last].response = response_before(ops, write).expect("it was stored");
         true
     });
 }
 
 #[test]
 fn injected_swapped_appends_are_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let acked = |deed: &Deed| is_append_only(deed) && deed.is_acked_write();
-        let Some((one, other)) = dice.pick(&pairs(deeds, acked, |_, deed| acked(deed))) else { return false };
-        let token = |at: usize| deeds[at].token().expect("an append").to_string();
-        let (key, a, b) = (deeds[one].key, token(one), token(other));
-        reword(deeds, key, |value| value.replace(&a, "#").replace(&b, &a).replace('#', &b));
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let acked = |op: &TextOperation| is_append_only(op) && op.is_acked_write();
+        let Some((one, other)) = rng.pick(&pairs(ops, acked, |_, op| acked(op))) else { return false };
+        let token = |at: usize| ops[at].token().expect("an append").to_string();
+        let (key, a, b) = (ops[one].key, token(one), token(other));
+        change_read_values(ops, key, |value| value.replace(&a, "#").replace(&b, &a).replace('#', &b));
         true
     });
 }
@@ -152,20 +156,20 @@ fn injected_swapped_appends_are_found_by_all_checkers() {
 #[test]
 fn an_injected_duplicate_append_is_found_whether_or_not_it_was_acknowledged() {
     for unknown in [false, true] {
-        told(SHAPE, ALL, |deeds, dice| {
-            let Some(last) = dice.pick(&places(deeds, |deed| deed.is_last && is_append_only(deed))) else {
+        check_injection_is_found(SHAPE, ALL, |ops, rng| {
+            let Some(last) = rng.pick(&positions_where(ops, |op| op.is_last && is_append_only(op))) else {
                 return false;
             };
-            let Some((version, value)) = deeds[last].found() else { return false };
+            let Some((version, value)) = ops[last].found() else { return false };
             let value = value.to_string();
-            let there = |deed: &Deed| {
-                deed.key == deeds[last].key
-                    && (deed.told == Told::Unknown) == unknown
-                    && deed.token().is_some_and(|token| value.contains(token))
+            let there = |op: &TextOperation| {
+                op.key == ops[last].key
+                    && (op.response == TextResponse::Unknown) == unknown
+                    && op.token().is_some_and(|token| value.contains(token))
             };
-            let Some(append) = dice.pick(&places(deeds, there)) else { return false };
-            let token = deeds[append].token().expect("an append");
-            deeds[last].told = Told::Found(version, format!("{value}{token}"));
+            let Some(append) = rng.pick(&positions_where(ops, there)) else { return false };
+            let token = ops[append].token().expect("an append");
+            ops[last].response = TextResponse::Found(version, format!("{value}{token}"));
             true
         });
     }
@@ -173,31 +177,31 @@ fn an_injected_duplicate_append_is_found_whether_or_not_it_was_acknowledged() {
 
 #[test]
 fn an_unacknowledged_put_that_takes_effect_twice_is_found_by_all_checkers() {
-    let shape = Shape { clients: 3, keys: &["reg-0"], ..SHAPE };
-    told(shape, ALL, |deeds, dice| {
-        let unknown = places(deeds, |deed| deed.told == Told::Unknown && deed.token().is_some());
+    let shape = HistoryShape { clients: 3, keys: &["reg-0"], ..SHAPE };
+    check_injection_is_found(shape, ALL, |ops, rng| {
+        let unknown = positions_where(ops, |op| op.response == TextResponse::Unknown && op.token().is_some());
         let seen = |token: &str| {
-            let read = deeds.iter().find(|deed| deed.found().is_some_and(|(_, value)| value == token))?;
-            let over = deeds.iter().find(|deed| deed.stored().is_some() && deed.invoked > read.returned)?;
+            let read = ops.iter().find(|op| op.found().is_some_and(|(_, value)| value == token))?;
+            let over = ops.iter().find(|op| op.stored().is_some() && op.invoked > read.returned)?;
             Some((token.to_string(), over.index))
         };
-        let twice: Vec<_> = unknown.iter().filter_map(|at| seen(deeds[*at].token()?)).collect();
-        let Some((token, _)) = dice.pick(&twice) else { return false };
-        let Some(last) = deeds.iter_mut().find(|deed| deed.is_last) else { return false };
+        let twice: Vec<_> = unknown.iter().filter_map(|at| seen(ops[*at].token()?)).collect();
+        let Some((token, _)) = rng.pick(&twice) else { return false };
+        let Some(last) = ops.iter_mut().find(|op| op.is_last) else { return false };
         last.index += 1_000;
-        last.told = Told::Found(last.index, token);
+        last.response = TextResponse::Found(last.index, token);
         true
     });
 }
 
 #[test]
 fn an_injected_value_that_no_client_wrote_is_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let found = |deed: &Deed| {
-            deed.found().is_some() && !deed.key.starts_with("mix") && (deed.is_last || is_register(deed))
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let found = |op: &TextOperation| {
+            op.found().is_some() && !op.key.starts_with("mix") && (op.is_last || is_register(op))
         };
-        let Some(read) = dice.pick(&places(deeds, found)) else { return false };
-        if let Told::Found(_, value) = &mut deeds[read].told {
+        let Some(read) = rng.pick(&positions_where(ops, found)) else { return false };
+        if let TextResponse::Found(_, value) = &mut ops[read].response {
             *value = if value.len() > 20 { format!("{value}zzz;") } else { "zzz;".into() };
         }
         true
@@ -206,57 +210,57 @@ fn an_injected_value_that_no_client_wrote_is_found_by_all_checkers() {
 
 #[test]
 fn a_refused_write_that_is_visible_is_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let Some(write) = dice.pick(&visible(deeds)) else { return false };
-        deeds[write].told = Told::Refused;
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let Some(write) = rng.pick(&visible_writes(ops)) else { return false };
+        ops[write].response = TextResponse::Refused;
         true
     });
 }
 
 #[test]
 fn a_visible_write_missing_from_the_history_is_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let Some(write) = dice.pick(&visible(deeds)) else { return false };
-        deeds.remove(write);
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let Some(write) = rng.pick(&visible_writes(ops)) else { return false };
+        ops.remove(write);
         true
     });
 }
 
 #[test]
 fn a_write_that_was_read_before_it_was_sent_is_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let Some(write) = dice.pick(&visible(deeds)) else { return false };
-        let token = deeds[write].token().expect("a write");
-        let sees = |deed: &&Deed| {
-            deed.key == deeds[write].key && deed.found().is_some_and(|(_, value)| value.contains(token))
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let Some(write) = rng.pick(&visible_writes(ops)) else { return false };
+        let token = ops[write].token().expect("a write");
+        let sees = |op: &&TextOperation| {
+            op.key == ops[write].key && op.found().is_some_and(|(_, value)| value.contains(token))
         };
-        let seen = deeds.iter().find(sees).expect("it is visible").returned;
-        (deeds[write].invoked, deeds[write].returned) = (seen + 1, seen + 2);
+        let seen = ops.iter().find(sees).expect("it is visible").returned;
+        (ops[write].invoked, ops[write].returned) = (seen + 1, seen + 2);
         true
     });
 }
 
 /// Acknowledged writes whose token some get found, except on keys with mixed kinds of writes.
-fn visible(deeds: &[Deed]) -> Vec<usize> {
-    places(deeds, |write| {
+fn visible_writes(ops: &[TextOperation]) -> Vec<usize> {
+    positions_where(ops, |write| {
         let token = write.token().filter(|_| write.stored().is_some() && !write.key.starts_with("mix"));
         token.is_some_and(|token| {
-            deeds.iter().any(|deed| {
-                deed.key == write.key && deed.found().is_some_and(|(_, value)| value.contains(token))
-            })
+            ops.iter()
+                .any(|op| op.key == write.key && op.found().is_some_and(|(_, value)| value.contains(token)))
         })
     })
 }
 
 /// Without indeterminate writes, which could explain the violation.
-const KNOWN: Shape = Shape { unknown: 0, ..SHAPE };
+const KNOWN: HistoryShape = HistoryShape { unknown: 0, ..SHAPE };
 
 #[test]
 fn a_compare_that_succeeds_against_a_wrong_version_is_found() {
-    told(SHAPE, NOT_ORDER, |deeds, dice| {
-        let swapped = |deed: &Deed| matches!(deed.ask, Ask::Compare(..)) && deed.stored().is_some();
-        let Some(at) = dice.pick(&places(deeds, swapped)) else { return false };
-        if let Ask::Compare(version, _) = &mut deeds[at].ask {
+    check_injection_is_found(SHAPE, NOT_ORDER, |ops, rng| {
+        let swapped =
+            |op: &TextOperation| matches!(op.request, TextRequest::Compare(..)) && op.stored().is_some();
+        let Some(at) = rng.pick(&positions_where(ops, swapped)) else { return false };
+        if let TextRequest::Compare(version, _) = &mut ops[at].request {
             *version += 1_000;
         }
         true
@@ -265,92 +269,96 @@ fn a_compare_that_succeeds_against_a_wrong_version_is_found() {
 
 #[test]
 fn a_compare_falsely_reported_as_matched_is_found() {
-    told(KNOWN, NOT_ORDER, |deeds, dice| {
-        let Some(at) = dice.pick(&places(deeds, |deed| matches!(deed.told, Told::Mismatch(_)))) else {
+    check_injection_is_found(KNOWN, NOT_ORDER, |ops, rng| {
+        let Some(at) = rng.pick(&positions_where(ops, |op| matches!(op.response, TextResponse::Mismatch(_))))
+        else {
             return false;
         };
-        deeds[at].told = Told::Stored(deeds[at].index);
+        ops[at].response = TextResponse::Stored(ops[at].index);
         true
     });
 }
 
 #[test]
 fn a_compare_falsely_reported_as_mismatched_is_found() {
-    told(KNOWN, NOT_ORDER, |deeds, dice| {
-        let swapped = |deed: &Deed| matches!(deed.ask, Ask::Compare(..)) && deed.stored().is_some();
-        let Some(at) = dice.pick(&places(deeds, swapped)) else { return false };
-        let Ask::Compare(version, _) = deeds[at].ask else { return false };
-        deeds[at].told = Told::Mismatch(version + 1);
+    check_injection_is_found(KNOWN, NOT_ORDER, |ops, rng| {
+        let swapped =
+            |op: &TextOperation| matches!(op.request, TextRequest::Compare(..)) && op.stored().is_some();
+        let Some(at) = rng.pick(&positions_where(ops, swapped)) else { return false };
+        let TextRequest::Compare(version, _) = ops[at].request else { return false };
+        ops[at].response = TextResponse::Mismatch(version + 1);
         true
     });
 }
 
 #[test]
 fn a_delete_with_a_wrong_existed_flag_is_found() {
-    let lie = |deeds: &mut Vec<Deed>, dice: &mut Dice| {
-        let removals = places(deeds, |deed| matches!(deed.told, Told::Deleted(_)));
-        let Some(at) = dice.pick(&removals) else { return false };
-        if let Told::Deleted(existed) = &mut deeds[at].told {
+    let inject = |ops: &mut Vec<TextOperation>, rng: &mut HistoryRng| {
+        let removals = positions_where(ops, |op| matches!(op.response, TextResponse::Deleted(_)));
+        let Some(at) = rng.pick(&removals) else { return false };
+        if let TextResponse::Deleted(existed) = &mut ops[at].response {
             *existed = !*existed;
         }
         true
     };
     // Among concurrent writes it might fit elsewhere, so only the witness checker must find it.
-    let mixed = Shape { keys: &["mix-0"], ..KNOWN };
-    told(mixed, WITNESS, lie);
-    told(Shape { clients: 1, operations: 60, ..mixed }, NOT_ORDER, |deeds, dice| {
-        for (at, deed) in (1..).zip(deeds.iter_mut()) {
-            (deed.invoked, deed.returned) = (10 * at, 10 * at + 5);
+    let mixed = HistoryShape { keys: &["mix-0"], ..KNOWN };
+    check_injection_is_found(mixed, WITNESS, inject);
+    check_injection_is_found(HistoryShape { clients: 1, operations: 60, ..mixed }, NOT_ORDER, |ops, rng| {
+        for (at, op) in (1..).zip(ops.iter_mut()) {
+            (op.invoked, op.returned) = (10 * at, 10 * at + 5);
         }
-        lie(deeds, dice)
+        inject(ops, rng)
     });
 }
 
 #[test]
 fn write_versions_that_contradict_real_time_are_found_by_all_checkers() {
-    told(SHAPE, ALL, |deeds, dice| {
-        let stored = |deed: &Deed| (is_append_only(deed) || is_register(deed)) && deed.stored().is_some();
-        let Some((one, other)) = dice.pick(&pairs(deeds, stored, |_, deed| stored(deed))) else {
+    check_injection_is_found(SHAPE, ALL, |ops, rng| {
+        let stored = |op: &TextOperation| (is_append_only(op) || is_register(op)) && op.stored().is_some();
+        let Some((one, other)) = rng.pick(&pairs(ops, stored, |_, op| stored(op))) else {
             return false;
         };
-        let (low, high) = (deeds[one].index, deeds[other].index);
-        (deeds[one].index, deeds[one].told) = (high, Told::Stored(high));
-        (deeds[other].index, deeds[other].told) = (low, Told::Stored(low));
+        let (low, high) = (ops[one].index, ops[other].index);
+        (ops[one].index, ops[one].response) = (high, TextResponse::Stored(high));
+        (ops[other].index, ops[other].response) = (low, TextResponse::Stored(low));
         true
     });
 }
 
 #[test]
 fn log_indexes_that_contradict_real_time_are_found_by_the_witness_checker() {
-    told(SHAPE, WITNESS, |deeds, dice| {
-        let acked = Deed::is_acked_write;
-        let Some((one, other)) = dice.pick(&pairs(deeds, acked, |_, deed| deed.is_acked_write())) else {
+    check_injection_is_found(SHAPE, WITNESS, |ops, rng| {
+        let acked = TextOperation::is_acked_write;
+        let Some((one, other)) = rng.pick(&pairs(ops, acked, |_, op| op.is_acked_write())) else {
             return false;
         };
-        let (low, high) = (deeds[one].index, deeds[other].index);
-        (deeds[one].index, deeds[other].index) = (high, low);
+        let (low, high) = (ops[one].index, ops[other].index);
+        (ops[one].index, ops[other].index) = (high, low);
         true
     });
-    told(SHAPE, WITNESS, |deeds, dice| {
-        let got = |write: &Deed, deed: &Deed| {
-            deed.ask == Ask::Get && deed.index > 0 && write.index > 1 && told_place(deed)
+    check_injection_is_found(SHAPE, WITNESS, |ops, rng| {
+        let got = |write: &TextOperation, op: &TextOperation| {
+            op.request == TextRequest::Get && op.index > 0 && write.index > 1 && is_read_response(op)
         };
-        let Some((write, read)) = dice.pick(&pairs(deeds, Deed::is_acked_write, got)) else { return false };
-        deeds[read].index = deeds[write].index - 1;
+        let Some((write, read)) = rng.pick(&pairs(ops, TextOperation::is_acked_write, got)) else {
+            return false;
+        };
+        ops[read].index = ops[write].index - 1;
         true
     });
 }
 
-fn told_place(deed: &Deed) -> bool {
-    matches!(deed.told, Told::Absent | Told::Found(..))
+fn is_read_response(op: &TextOperation) -> bool {
+    matches!(op.response, TextResponse::Absent | TextResponse::Found(..))
 }
 
 #[test]
 fn two_writes_with_one_log_index_are_found_by_the_witness_checker() {
-    told(SHAPE, WITNESS, |deeds, dice| {
-        let acked = places(deeds, Deed::is_acked_write);
-        let (Some(one), Some(other)) = (dice.pick(&acked), dice.pick(&acked)) else { return false };
-        deeds[one].index = deeds[other].index;
+    check_injection_is_found(SHAPE, WITNESS, |ops, rng| {
+        let acked = positions_where(ops, TextOperation::is_acked_write);
+        let (Some(one), Some(other)) = (rng.pick(&acked), rng.pick(&acked)) else { return false };
+        ops[one].index = ops[other].index;
         one != other
     });
 }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::deeds::{Ask, Deed, Told};
+use super::deeds::{TextOperation, TextRequest, TextResponse};
 
 /// SplitMix64.
-pub(super) struct Dice(u64);
+pub(super) struct HistoryRng(u64);
 
-impl Dice {
+impl HistoryRng {
     pub(super) fn new(seed: u64, purpose: u64) -> Self {
         Self(seed.wrapping_mul(0xD134_2543_DE82_EF95).wrapping_add(purpose << 32 | 1))
     }
@@ -26,7 +26,7 @@ impl Dice {
 
 /// The parameters of a generated history.
 #[derive(Clone, Copy)]
-pub(super) struct Shape {
+pub(super) struct HistoryShape {
     pub(super) clients: u64,
     /// Of each client.
     pub(super) operations: u64,
@@ -39,7 +39,7 @@ pub(super) struct Shape {
     pub(super) last: bool,
 }
 
-pub(super) const SHAPE: Shape = Shape {
+pub(super) const SHAPE: HistoryShape = HistoryShape {
     clients: 6,
     operations: 40,
     keys: &["log-0", "log-1", "reg-0", "mix-0"],
@@ -49,42 +49,42 @@ pub(super) const SHAPE: Shape = Shape {
 };
 
 /// An operation's key and times, before it is executed.
-struct Plan {
+struct PlannedOperation {
     client: u32,
     number: u32,
     key: &'static str,
     invoked: u64,
     point: u64,
     returned: u64,
-    fate: Fate,
+    outcome: PlannedOutcome,
 }
 
 #[derive(Clone, Copy, PartialEq)]
-enum Fate {
+enum PlannedOutcome {
     Done,
     UnknownAndDone,
     UnknownAndNever,
     Refused,
 }
 
-fn plans(shape: Shape, dice: &mut Dice) -> Vec<Plan> {
+fn plans(shape: HistoryShape, rng: &mut HistoryRng) -> Vec<PlannedOperation> {
     let mut plans = Vec::new();
     for client in 0..shape.clients as u32 {
-        let mut now = dice.below(20);
+        let mut now = rng.below(20);
         for number in 1..=shape.operations as u32 {
-            let (mut point, key) = (now + dice.below(40), dice.pick(shape.keys).expect("there are keys"));
-            let returned = point + dice.below(40);
-            let fate = match dice.below(20) {
-                roll if roll < shape.unknown => Fate::UnknownAndDone,
-                roll if roll < 2 * shape.unknown => Fate::UnknownAndNever,
-                19 => Fate::Refused,
-                _ => Fate::Done,
+            let (mut point, key) = (now + rng.below(40), rng.pick(shape.keys).expect("there are keys"));
+            let returned = point + rng.below(40);
+            let outcome = match rng.below(20) {
+                roll if roll < shape.unknown => PlannedOutcome::UnknownAndDone,
+                roll if roll < 2 * shape.unknown => PlannedOutcome::UnknownAndNever,
+                19 => PlannedOutcome::Refused,
+                _ => PlannedOutcome::Done,
             };
-            if fate == Fate::UnknownAndDone {
-                point += dice.below(200);
+            if outcome == PlannedOutcome::UnknownAndDone {
+                point += rng.below(200);
             }
-            plans.push(Plan { client, number, key, invoked: now, point, returned, fate });
-            now = returned + dice.below(10);
+            plans.push(PlannedOperation { client, number, key, invoked: now, point, returned, outcome });
+            now = returned + rng.below(10);
         }
     }
     plans.sort_by_key(|plan| plan.point);
@@ -99,87 +99,100 @@ struct Map {
 }
 
 impl Map {
-    fn execute(&mut self, key: &'static str, ask: &Ask, stride: u64) -> Told {
-        if *ask == Ask::Get {
-            return self
-                .pairs
-                .get(key)
-                .map_or(Told::Absent, |(version, value)| Told::Found(*version, value.clone()));
+    fn execute(&mut self, key: &'static str, request: &TextRequest, stride: u64) -> TextResponse {
+        if *request == TextRequest::Get {
+            return self.pairs.get(key).map_or(TextResponse::Absent, |(version, value)| {
+                TextResponse::Found(*version, value.clone())
+            });
         }
         self.index += stride;
         let at = self.index;
         let current = self.pairs.get(key).map_or(0, |(version, _)| *version);
-        match ask {
-            Ask::Compare(version, _) if *version != current => return Told::Mismatch(current),
-            Ask::Put(value) | Ask::Compare(_, value) => drop(self.pairs.insert(key, (at, value.clone()))),
-            Ask::Append(value) => {
+        match request {
+            TextRequest::Compare(version, _) if *version != current => {
+                return TextResponse::Mismatch(current);
+            }
+            TextRequest::Put(value) | TextRequest::Compare(_, value) => {
+                drop(self.pairs.insert(key, (at, value.clone())))
+            }
+            TextRequest::Append(value) => {
                 let (version, whole) = self.pairs.entry(key).or_default();
                 *version = at;
                 whole.push_str(value);
             }
-            Ask::Delete => return Told::Deleted(self.pairs.remove(key).is_some()),
-            Ask::Get => {}
+            TextRequest::Delete => return TextResponse::Deleted(self.pairs.remove(key).is_some()),
+            TextRequest::Get => {}
         }
-        Told::Stored(at)
+        TextResponse::Stored(at)
     }
 
-    fn draw(&self, plan: &Plan, dice: &mut Dice) -> Ask {
+    fn draw(&self, plan: &PlannedOperation, rng: &mut HistoryRng) -> TextRequest {
         let token = format!("c{}-{:06};", plan.client, plan.number);
-        if dice.below(5) < 2 {
-            return Ask::Get;
+        if rng.below(5) < 2 {
+            return TextRequest::Get;
         }
         let current = self.pairs.get(plan.key).map_or(0, |(version, _)| *version);
-        let guess = if dice.below(3) > 0 { current } else { dice.below(current + 1) };
-        match (plan.key.split_once('-').map_or("", |(kind, _)| kind), dice.below(6)) {
-            ("log", _) => Ask::Append(token),
-            ("mix", 0) => Ask::Append(token),
-            ("mix", 1) => Ask::Delete,
-            (_, 2 | 3) => Ask::Compare(guess, token),
-            (_, _) => Ask::Put(token),
+        let guess = if rng.below(3) > 0 { current } else { rng.below(current + 1) };
+        match (plan.key.split_once('-').map_or("", |(kind, _)| kind), rng.below(6)) {
+            ("log", _) => TextRequest::Append(token),
+            ("mix", 0) => TextRequest::Append(token),
+            ("mix", 1) => TextRequest::Delete,
+            (_, 2 | 3) => TextRequest::Compare(guess, token),
+            (_, _) => TextRequest::Put(token),
         }
     }
 }
 
 /// In the order in which they took effect.
-pub(super) fn run(shape: Shape, seed: u64) -> Vec<Deed> {
-    let mut dice = Dice::new(seed, 0);
+pub(super) fn run(shape: HistoryShape, seed: u64) -> Vec<TextOperation> {
+    let mut rng = HistoryRng::new(seed, 0);
     // The cluster's first entry is not a write.
     let mut map = Map { index: shape.stride, ..Map::default() };
-    let mut deeds = Vec::new();
-    for plan in plans(shape, &mut dice) {
-        let ask = map.draw(&plan, &mut dice);
+    let mut ops = Vec::new();
+    for plan in plans(shape, &mut rng) {
+        let request = map.draw(&plan, &mut rng);
         // Other entries of the log.
-        map.index += dice.below(3) * shape.stride;
-        let told = match plan.fate {
-            Fate::Done => map.execute(plan.key, &ask, shape.stride),
-            Fate::UnknownAndDone => {
-                map.execute(plan.key, &ask, shape.stride);
-                Told::Unknown
+        map.index += rng.below(3) * shape.stride;
+        let response = match plan.outcome {
+            PlannedOutcome::Done => map.execute(plan.key, &request, shape.stride),
+            PlannedOutcome::UnknownAndDone => {
+                map.execute(plan.key, &request, shape.stride);
+                TextResponse::Unknown
             }
-            Fate::UnknownAndNever => Told::Unknown,
-            Fate::Refused => Told::Refused,
+            PlannedOutcome::UnknownAndNever => TextResponse::Unknown,
+            PlannedOutcome::Refused => TextResponse::Refused,
         };
-        let Plan { client, number, key, invoked, returned, .. } = plan;
-        deeds.push(Deed {
+        let PlannedOperation { client, number, key, invoked, returned, .. } = plan;
+        ops.push(TextOperation {
             client,
             number,
             key,
-            ask,
+            request,
             invoked,
             returned,
             index: map.index,
-            told,
+            response,
             is_last: false,
         });
     }
     if shape.last {
-        let end = deeds.iter().map(|deed| deed.returned).max().unwrap_or(0) + 1_000;
+        let end = ops.iter().map(|op| op.returned).max().unwrap_or(0) + 1_000;
         for (number, key) in (1..).zip(shape.keys) {
-            let told = map.execute(key, &Ask::Get, shape.stride);
+            let response = map.execute(key, &TextRequest::Get, shape.stride);
             let (invoked, returned, index) = (end + u64::from(number), end + u64::from(number), map.index);
-            let ask = Ask::Get;
-            deeds.push(Deed { client: 99, number, key, ask, invoked, returned, index, told, is_last: true });
+            let request = TextRequest::Get;
+            ops.push(TextOperation {
+                client: 99,
+                number,
+                key,
+                request,
+                invoked,
+                returned,
+                index,
+                response,
+                is_last: true,
+            });
         }
     }
-    deeds
+    ops
 }

@@ -122,7 +122,7 @@ impl Admission {
     fn has_dialled_voter(&self, contact: &Contact) -> bool {
         let Some(dialled) = &contact.dialled else { return false };
         // The `--join` addresses do not count: they outlast their members. At cluster version 1 only `--peers` has addresses.
-        let voters = self.log.newest.voting();
+        let voters = self.log.newest.incoming_voters();
         voters.iter().any(|(id, voter)| voter.address.as_ref().or(self.own.peers.get(id)) == Some(dialled))
     }
 

@@ -301,7 +301,7 @@ impl Membership {
             Some((Cause::OtherCluster, at)) => self.now < at + REFUSED_LATELY,
             Some(_) | None => false,
         };
-        raft.has_begun() && !raft.configuration().agrees(|voter| !is_stranger(voter.id))
+        raft.has_begun() && !raft.configuration().is_quorum(|voter| !is_stranger(voter.id))
     }
 
     fn stop_among_strangers(&mut self) {

@@ -24,7 +24,7 @@ pub(in crate::node) fn check(
         return Err("the leader uses this key: give it a new identity first, or transfer leadership".into());
     }
     let is_believed = |other: &Fingerprint| other.0 != key && !configuration.revoked.contains(&other.0);
-    if !configuration.agrees(|voter| keys.get(&voter.id.0).is_some_and(is_believed)) {
+    if !configuration.is_quorum(|voter| keys.get(&voter.id.0).is_some_and(is_believed)) {
         return Err(
             "no majority of the voters is connected by other keys: give them new identities first".into()
         );

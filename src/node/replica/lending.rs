@@ -43,7 +43,7 @@ impl Replica {
             return None;
         }
         let is_linearizable = state.role == RoleKind::Leader
-            && self.raft.configuration().agrees(|voter| Some(voter.id) == state.leader)
+            && self.raft.configuration().is_quorum(|voter| Some(voter.id) == state.leader)
             && applied.term == state.term
             && (applied.index == self.raft.commit_index() || self.has_backlog_alone())
             && self.membership.not_serving(&self.raft).is_none();

@@ -137,7 +137,7 @@ impl Replica {
             return Ok(());
         }
         let (configuration, report) = (self.raft.configuration(), |id| self.transfers.report_of(id));
-        if configuration.agrees(|voter| !report(voter.id).is_short_of_room) {
+        if configuration.is_quorum(|voter| !report(voter.id).is_short_of_room) {
             return Ok(());
         }
         sometimes!("a write was refused for the disks of the followers");
@@ -146,7 +146,7 @@ impl Replica {
             !is_short_of_room
                 || disk_space.is_some_and(|space| space > merged + self.tables.sizes.log_bytes * 3)
         };
-        let is_passing = configuration.agrees(|voter| has_room_after_merge(report(voter.id)));
+        let is_passing = configuration.is_quorum(|voter| has_room_after_merge(report(voter.id)));
         Err(if is_passing { Refusal::Busy } else { Refusal::NoSpace })
     }
 

@@ -74,7 +74,7 @@ impl Leader {
             return Err(self.under_way_error(core));
         }
         if next.cluster_version == before.cluster_version && !next.voters().eq(before.voters()) {
-            next.outgoing = before.voting();
+            next.outgoing = before.incoming_voters();
         }
         if next.is_joint() {
             self.confirm_quorums_respond(core, &next)?;
@@ -276,7 +276,7 @@ impl Leader {
             }
         };
         let answers = |peer: &Progress| peer.round >= round && peer.is_recently_active();
-        if next.agrees(self.value_per_voter(core, true, answers)) {
+        if next.is_quorum(self.value_per_voter(core, true, answers)) {
             self.asked = None;
             return Ok(());
         }

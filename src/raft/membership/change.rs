@@ -123,12 +123,12 @@ impl Leader {
     fn is_upgrade_final(&self, core: &Core) -> bool {
         let is_new = self.is_first_leader() || core.bootstrapped_with.has_dynamic_membership();
         let absent = self.absent_initial_members(core);
-        let is_ready = |id| self.supports(core, id, Version::V2, is_new) || absent.contains(&id);
+        let is_ready = |id| self.supports_version(core, id, Version::V2, is_new) || absent.contains(&id);
         core.configuration().members.keys().copied().all(is_ready)
     }
 
     /// Whether a member is reachable and supports `version`: for long enough to call its upgrade final, unless `at_once`.
-    fn supports(&self, core: &Core, id: NodeId, version: Version, at_once: bool) -> bool {
+    fn supports_version(&self, core: &Core, id: NodeId, version: Version, at_once: bool) -> bool {
         let is_final = |since: u64| at_once || core.now.saturating_sub(since) >= core.config.upgrade_wait();
         if id == core.id() {
             return core.config.max_protocol >= version && is_final(0);
@@ -146,7 +146,7 @@ impl Leader {
     pub(super) fn highest_common_version(&self, core: &Core) -> Option<Version> {
         let is_of_all = |version: &Version| {
             let at_once = core.bootstrapped_with >= *version;
-            core.configuration().named().all(|(id, _)| self.supports(core, *id, *version, at_once))
+            core.configuration().named().all(|(id, _)| self.supports_version(core, *id, *version, at_once))
         };
         let least = Version::V3.0.max(core.configuration().cluster_version.0.saturating_add(1));
         (least..=Version::NEWEST.0)
@@ -192,7 +192,7 @@ impl Leader {
         {
             return None;
         }
-        next.outgoing = configuration.voting();
+        next.outgoing = configuration.incoming_voters();
         // A fourth voter beside a dead third makes the next failure fatal.
         let is_safer = self.failures_tolerated(core, &next) > self.failures_tolerated(core, configuration);
         let all_heard =
@@ -227,7 +227,7 @@ impl Leader {
 
     /// Whether every quorum of this configuration responded recently. Otherwise it could be neither completed nor rolled back.
     fn has_responsive_quorums(&self, core: &Core, configuration: &Configuration) -> bool {
-        configuration.agrees(self.value_per_voter(core, true, Progress::is_recently_active))
+        configuration.is_quorum(self.value_per_voter(core, true, Progress::is_recently_active))
     }
 
     /// How many more of the configuration's incoming voters may fail.

@@ -200,7 +200,8 @@ impl Leader {
     /// Whether a quorum, including this node, responded since the last check (CheckQuorum, thesis 6.2). Followers with a stuck
     /// disk do not count, because they cannot help to commit.
     fn check_quorum(&mut self, core: &Core) -> bool {
-        let heard = core.configuration().agrees(self.value_per_voter(core, true, |peer| peer.recent_active));
+        let heard =
+            core.configuration().is_quorum(self.value_per_voter(core, true, |peer| peer.recent_active));
         self.peers.values_mut().for_each(Progress::on_quorum_check);
         heard
     }
@@ -260,7 +261,7 @@ impl Leader {
 
     /// Sends a new round of heartbeats to all followers, and returns the round number that their responses will carry.
     pub(in crate::raft) fn next_round(&mut self, core: &mut Core) -> u64 {
-        let round = self.reads.skip();
+        let round = self.reads.begin_empty_round();
         self.send_heartbeats(core, |_| true);
         round
     }
@@ -305,7 +306,7 @@ impl Leader {
         if !self.reads.is_running() {
             return;
         }
-        let confirmed = core.configuration().reached(self.value_per_voter(
+        let confirmed = core.configuration().quorum_value(self.value_per_voter(
             core,
             self.reads.round(),
             Progress::counted_round,
@@ -389,7 +390,7 @@ impl Leader {
 
     /// Commits what is durable on a quorum. This node counts only up to its own durable index.
     pub(in crate::raft) fn advance_commit(&mut self, core: &mut Core) {
-        let index = core.configuration().reached(self.value_per_voter(
+        let index = core.configuration().quorum_value(self.value_per_voter(
             core,
             core.disk.durable(),
             Progress::counted_index,

@@ -44,7 +44,7 @@ impl PendingReads {
     }
 
     /// Begins a round that no read waits for. Its heartbeats must be built after this call. It does not delay a running round.
-    pub(in crate::raft) fn skip(&mut self) -> u64 {
+    pub(in crate::raft) fn begin_empty_round(&mut self) -> u64 {
         self.round += 1;
         self.round
     }

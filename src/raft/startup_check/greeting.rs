@@ -57,8 +57,8 @@ impl Core {
     }
 
     /// Whether a log that ends in `last` has every entry that this node may have lost.
-    pub(in crate::raft) fn supports(&self, last: Position) -> bool {
-        self.greetings.startup_check.as_ref().is_none_or(|call| call.supports(last))
+    pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
+        self.greetings.startup_check.as_ref().is_none_or(|call| call.covers_longest_log(last))
     }
 
     /// Whether this node can be sure of how it voted in its current term.
@@ -95,7 +95,7 @@ impl Core {
     /// Adds a record for `incarnation` if there is none: a node whose log was empty when it connected never sent a `Call`.
     fn memories_including(&mut self, incarnation: Incarnation) -> &mut PeerMemories {
         let (others, configuration) = (&mut self.greetings.others, self.configurations.newest().1);
-        if !others.knows(incarnation) {
+        if !others.has_record_of(incarnation) {
             others.on_call(incarnation, Start::default(), |id| configuration.disk_of(id).is_some());
         }
         others

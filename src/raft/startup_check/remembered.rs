@@ -139,7 +139,7 @@ impl PeerMemories {
     }
 
     /// Whether there is a record of this incarnation.
-    pub(in crate::raft) fn knows(&self, incarnation: Incarnation) -> bool {
+    pub(in crate::raft) fn has_record_of(&self, incarnation: Incarnation) -> bool {
         self.0.get(&incarnation.id).is_some_and(|hellos| hellos.disk == incarnation.disk)
     }
 
@@ -265,7 +265,7 @@ mod tests {
 
     /// Replays calls from these runs, each of which takes part or not. Checks which runs then count as superseded.
     #[track_caller]
-    fn follow(starts: &[(Start, bool)], told: &[Start], not_told: &[Start]) {
+    fn check_superseded(starts: &[(Start, bool)], superseded: &[Start], current: &[Start]) {
         let mut others = PeerMemories::default();
         for (start, takes_part) in starts {
             others.on_call(THIRD, *start, |_| true);
@@ -273,21 +273,21 @@ mod tests {
                 others.on_response(THIRD, Term(5), Index(9));
             }
         }
-        let is_told = |start: &Start| others.of(THIRD, *start).is_some_and(|known| known.followed);
-        assert!(told.iter().all(is_told) && !not_told.iter().any(is_told), "{starts:?}");
+        let is_superseded = |start: &Start| others.of(THIRD, *start).is_some_and(|known| known.followed);
+        assert!(superseded.iter().all(is_superseded) && !current.iter().any(is_superseded), "{starts:?}");
     }
 
     #[test]
     fn of_two_processes_with_one_disk_id_the_earlier_must_stop() {
         let (first, later, copy) = (start(7, 1), start(8, 2), start(7, 3));
-        follow(&[(first, true), (later, true)], &[first], &[later]);
-        follow(&[(first, true), (copy, true)], &[first], &[copy]);
-        follow(&[(later, true), (first, true)], &[first], &[later]);
+        check_superseded(&[(first, true), (later, true)], &[first], &[later]);
+        check_superseded(&[(first, true), (copy, true)], &[first], &[copy]);
+        check_superseded(&[(later, true), (first, true)], &[first], &[later]);
         // A copy that is refused at once must not also stop the original.
-        follow(&[(first, true), (later, false)], &[], &[first, later]);
-        follow(&[(first, true), (copy, false)], &[], &[first, copy]);
+        check_superseded(&[(first, true), (later, false)], &[], &[first, later]);
+        check_superseded(&[(first, true), (copy, false)], &[], &[first, copy]);
         // On a full disk the boot counter does not advance.
-        follow(&[(first, true), (copy, true), (copy, true)], &[first], &[copy]);
+        check_superseded(&[(first, true), (copy, true), (copy, true)], &[first], &[copy]);
     }
 
     #[test]

@@ -78,7 +78,7 @@ impl StartupCheck {
     }
 
     /// Whether a log that ends in `last` is at least as up to date as the longest one.
-    pub(in crate::raft) fn supports(&self, last: Position) -> bool {
+    pub(in crate::raft) fn covers_longest_log(&self, last: Position) -> bool {
         election_rank(last) >= election_rank(self.longest)
     }
 }
@@ -141,7 +141,9 @@ mod tests {
         call.on_greeting(incarnation(2, 2), Term(7), Position::new(5, 4), &[]);
         call.on_greeting(incarnation(3, 3), Term(6), Position::new(9, 3), &[]);
         assert_eq!(call.term, Term(7));
-        assert!(call.supports(Position::new(5, 4)) && call.supports(Position::new(1, 5)));
-        assert!(!call.supports(Position::new(9, 3)) && !call.supports(Position::new(4, 4)));
+        assert!(call.covers_longest_log(Position::new(5, 4)) && call.covers_longest_log(Position::new(1, 5)));
+        assert!(
+            !call.covers_longest_log(Position::new(9, 3)) && !call.covers_longest_log(Position::new(4, 4))
+        );
     }
 }

@@ -2,10 +2,10 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::members::ask_for;
+use super::members::request_change;
 use super::steady::{
-    LEADER, UNHEARD, commit, configuration, dynamic_cluster, incarnation, node, pass, request, request_twice,
-    settle, static_cluster,
+    LEADER, UNRESPONSIVE_TICKS, commit, configuration, dynamic_cluster, incarnation, node, request,
+    request_twice, run_ticks, settle, static_cluster,
 };
 use crate::raft::membership::configuration::BARRED_MAX;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
@@ -60,7 +60,7 @@ fn a_request_to_keep_the_leader_is_not_granted_during_a_leadership_transfer() {
 fn a_leadership_transfer_to_an_unresponsive_voter_does_not_start() {
     let mut cluster = dynamic_cluster(3);
     cluster.crash(NodeId(3), 0);
-    pass(&mut cluster, UNHEARD);
+    run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     assert_eq!(request(&mut cluster, &AdminRequest::Lead(Some(NodeId(3)))), under_way("node 3 to answer"));
     assert!(!node(&mut cluster, 1).is_transferring_leadership());
 }
@@ -107,13 +107,13 @@ fn a_second_membership_change_waits_until_joint_consensus_ends() {
     let mut cluster = dynamic_cluster(3);
     let mut next = configuration(&mut cluster);
     next.members.remove(&NodeId(3));
-    let joint = ask_for(&mut cluster, LEADER, next.clone()).unwrap();
+    let joint = request_change(&mut cluster, LEADER, next.clone()).unwrap();
     next.quota = Some(4096);
     assert_eq!(node(&mut cluster, 1).change(&next), Err(ChangeError::UnderWay));
     settle(&mut cluster);
     assert_eq!(node(&mut cluster, 1).commit_index(), joint.index);
     assert_eq!(node(&mut cluster, 1).change(&next), Err(ChangeError::UnderWay));
-    pass(&mut cluster, 3);
+    run_ticks(&mut cluster, 3);
     assert!(node(&mut cluster, 1).change(&next).is_ok());
 }
 
@@ -121,11 +121,11 @@ fn a_second_membership_change_waits_until_joint_consensus_ends() {
 fn a_change_of_voters_needs_a_live_majority_of_the_new_voters() {
     let mut cluster = dynamic_cluster(3);
     cluster.crash(NodeId(3), 0);
-    pass(&mut cluster, UNHEARD);
+    run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     let mut without = |id| {
         let mut next = configuration(&mut cluster);
         next.members.remove(&NodeId(id));
-        ask_for(&mut cluster, LEADER, next)
+        request_change(&mut cluster, LEADER, next)
     };
     assert_eq!(without(2), Err(ChangeError::NoMajority));
     assert!(without(3).is_ok());
@@ -142,7 +142,7 @@ fn a_no_lead_voter_is_the_last_choice_of_a_leadership_transfer() {
         settle(&mut cluster);
         if crashed.is_some() {
             assert_eq!(cluster.leader(), Some(LEADER), "the other voter has time to respond");
-            pass(&mut cluster, UNHEARD);
+            run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
         }
         assert_eq!(cluster.leader(), Some(NodeId(successor)));
     }

@@ -69,9 +69,9 @@ pub(super) struct Cluster {
     /// Granted votes, by term and voter: one each.
     votes: BTreeMap<(Term, Incarnation), NodeId>,
     /// All entries that any member has committed.
-    pub(super) chosen: Vec<Entry>,
+    pub(super) committed_entries: Vec<Entry>,
     /// A disk has lost synced data, so a committed entry need not be on a majority any more.
-    pub(super) lied: bool,
+    pub(super) has_lost_data: bool,
     /// The voter check that a script began last.
     pub(super) voter_check: Option<crate::raft::VoterCheck>,
 }
@@ -113,7 +113,7 @@ pub(super) fn disk_id(id: NodeId, count: u8) -> DiskId {
 }
 
 /// The disk of an initial member after its bootstrap.
-fn fresh(voters: &BTreeSet<NodeId>) -> Disk {
+fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
     let cluster = Default::default();
     let bootstrap = entry::Bootstrap { cluster, voters: voters.clone(), limits: Bytes::new() };
     Disk {
@@ -132,7 +132,7 @@ impl Cluster {
             let member = Member {
                 config: config(*id),
                 raft: None,
-                disk: fresh(&voters),
+                disk: bootstrapped_disk(&voters),
                 queue: Queue::new(),
                 late: false,
                 held: false,
@@ -159,7 +159,7 @@ impl Cluster {
                 if let Some(raft) = self.raft(at) {
                     raft.met(incarnation, max_protocol, ([127, 0, 0, 1], 7000).into());
                 }
-                self.pump(at);
+                self.process_ready(at);
             }
         }
     }
@@ -170,7 +170,7 @@ impl Cluster {
     }
 
     /// Whether this incarnation's disk still exists and holds the entry.
-    pub(super) fn is_on(&self, incarnation: Incarnation, position: Position) -> bool {
+    pub(super) fn is_on_disk(&self, incarnation: Incarnation, position: Position) -> bool {
         let has_disk =
             |member: &Member| incarnation.disk == ANY_DISK || member.config.disk == incarnation.disk;
         self.members
@@ -233,7 +233,7 @@ impl Cluster {
         self.member(id).raft.as_mut()
     }
 
-    pub(super) fn say(&mut self, line: String) {
+    pub(super) fn trace_line(&mut self, line: String) {
         self.trace.push(line);
     }
 
@@ -289,7 +289,7 @@ impl Cluster {
     }
 
     /// Takes and carries out everything that the core has ready.
-    pub(super) fn pump(&mut self, id: NodeId) {
+    pub(super) fn process_ready(&mut self, id: NodeId) {
         loop {
             let member = self.members.get_mut(&id).unwrap();
             let Some(raft) = &mut member.raft else { return };
@@ -297,21 +297,21 @@ impl Cluster {
             if raft.has_ready() {
                 let ready = raft.ready(&mut member.disk).unwrap();
                 raft.check_invariants();
-                self.carry_out(id, ready);
+                self.carry_out_ready(id, ready);
             } else if member.held || member.queue.is_empty() {
-                return self.look_around(id);
+                return self.check_safety(id);
             } else {
                 self.sync(id);
             }
         }
     }
 
-    fn carry_out(&mut self, id: NodeId, ready: Ready) {
+    fn carry_out_ready(&mut self, id: NodeId, ready: Ready) {
         if !self.quiet {
-            self.tell(id, &ready);
+            self.trace_ready(id, &ready);
         }
         if let Some(forgot) = ready.forgot {
-            assert!(self.lied, "n{id} reports {forgot:?} although its disk is intact");
+            assert!(self.has_lost_data, "n{id} reports {forgot:?} although its disk is intact");
             self.member(id).raft = None;
             return;
         }
@@ -322,7 +322,7 @@ impl Cluster {
         let member = self.members.get_mut(&id).unwrap();
         member.queue.extend(ready.batch);
         // A follower loses acknowledged entries only if the test has made its disk lose data.
-        assert!(self.lied || ready.regressions.is_empty(), "n{id} reports {:?}", ready.regressions);
+        assert!(self.has_lost_data || ready.regressions.is_empty(), "n{id} reports {:?}", ready.regressions);
         if let Some(snapshot) = ready.restore {
             member.machine = self.files[&(snapshot.position.index, snapshot.position.term)].clone();
         }
@@ -363,13 +363,13 @@ impl Cluster {
     }
 
     /// Completes the pending reads of a slow disk.
-    pub(super) fn read_ends(&mut self, id: NodeId) {
+    pub(super) fn complete_reads(&mut self, id: NodeId) {
         let member = self.member(id);
-        member.disk.read_ends();
+        member.disk.complete_reads();
         if let Some(raft) = &mut member.raft {
             raft.on_evicted_read();
         }
-        self.pump(id);
+        self.process_ready(id);
     }
 
     /// Checks that a message's claims are durable on its sender's disk.
@@ -408,7 +408,7 @@ impl Cluster {
     }
 
     /// Checks Raft's safety properties (Raft paper, Figure 3) after this member's last step.
-    fn look_around(&mut self, id: NodeId) {
+    fn check_safety(&mut self, id: NodeId) {
         let Some(raft) = &self.members[&id].raft else { return };
         let status = raft.status();
         self.voters.extend(raft.configuration().voters());
@@ -418,13 +418,13 @@ impl Cluster {
             let leader = *self.leaders.entry(status.term).or_insert(incarnation);
             assert_eq!(leader, incarnation, "two leaders in term {}", status.term);
             // Leader Completeness, for the entries committed before this leader's term.
-            for position in self.chosen.iter().map(|entry| entry.position).filter(|_| is_new) {
+            for position in self.committed_entries.iter().map(|entry| entry.position).filter(|_| is_new) {
                 let holds = position.index < raft.core.log.base().index || raft.core.log.holds(position);
                 assert!(holds || position.term > status.term, "n{id} leads without {position}");
             }
         }
         // State Machine Safety, and copies on a majority of disks before anything counts as committed.
-        for index in self.chosen.len() as u64 + 1..=status.committed.0 {
+        for index in self.committed_entries.len() as u64 + 1..=status.committed.0 {
             let entry = self.entry_at(id, Index(index));
             // By the configuration in effect at that entry: the next one may have been appended since.
             let is_on = |incarnation: Incarnation| {
@@ -435,19 +435,23 @@ impl Cluster {
                     .lost
                     .iter()
                     .any(|(lost, disk)| is_in_configuration(lost) && disk.holds(entry.position));
-                was_on || self.is_on(incarnation, entry.position)
+                was_on || self.is_on_disk(incarnation, entry.position)
             };
             let by_its_own = raft
                 .configuration_at(entry.position.index)
-                .is_some_and(|configuration| configuration.agrees(is_on));
-            let is_copied = by_its_own || raft.configuration().agrees(is_on);
-            assert!(is_copied || self.lied, "{} committed without a majority of copies", entry.position);
-            self.chosen.push(entry);
+                .is_some_and(|configuration| configuration.is_quorum(is_on));
+            let is_copied = by_its_own || raft.configuration().is_quorum(is_on);
+            assert!(
+                is_copied || self.has_lost_data,
+                "{} committed without a majority of copies",
+                entry.position
+            );
+            self.committed_entries.push(entry);
         }
         let machine = &self.members[&id].machine;
         let from = machine.len().saturating_sub(32); // the rest was looked at before
-        for (applied, chosen) in machine.iter().zip(&self.chosen).skip(from) {
-            assert_eq!(applied, chosen, "n{id} applied something else");
+        for (applied, committed_entries) in machine.iter().zip(&self.committed_entries).skip(from) {
+            assert_eq!(applied, committed_entries, "n{id} applied something else");
         }
     }
 
@@ -466,7 +470,7 @@ impl Cluster {
     }
 
     /// Log Matching: two logs that share an entry share all before it. Every map is a prefix of the committed entries.
-    pub(super) fn check_everything(&self) {
+    pub(super) fn check_logs_and_maps(&self) {
         let rafts: Vec<&Raft> = self.members.values().filter_map(|member| member.raft.as_ref()).collect();
         for (a, b) in rafts.iter().flat_map(|a| rafts.iter().map(move |b| (&a.core.log, &b.core.log))) {
             let mut shared = false;
@@ -480,11 +484,19 @@ impl Cluster {
             let (incarnation, last) = (raft.core.incarnation(), raft.core.log.last());
             let had_vote = raft.configuration().cluster_version.has_static_membership()
                 || self.voters.contains(&incarnation);
-            assert!(had_vote || last.index.0 <= self.chosen.len() as u64, "14: {incarnation:?} holds {last}");
+            assert!(
+                had_vote || last.index.0 <= self.committed_entries.len() as u64,
+                "14: {incarnation:?} holds {last}"
+            );
         }
         for member in self.members.values() {
-            assert!(member.machine.len() <= self.chosen.len());
-            assert_eq!(member.machine, self.chosen[..member.machine.len()], "n{}", member.config.id);
+            assert!(member.machine.len() <= self.committed_entries.len());
+            assert_eq!(
+                member.machine,
+                self.committed_entries[..member.machine.len()],
+                "n{}",
+                member.config.id
+            );
         }
     }
 
@@ -497,14 +509,14 @@ impl Cluster {
         if let Some(raft) = self.raft(envelope.to) {
             raft.step(envelope.from, envelope.message);
         }
-        self.pump(envelope.to);
+        self.process_ready(envelope.to);
     }
 
     pub(super) fn tick(&mut self, id: NodeId) {
         if let Some(raft) = self.raft(id) {
             raft.tick();
         }
-        self.pump(id);
+        self.process_ready(id);
     }
 
     pub(super) fn leader(&self) -> Option<NodeId> {
@@ -515,7 +527,7 @@ impl Cluster {
     }
 
     pub(super) fn read(&mut self, id: NodeId) -> Option<Result<ReadId, ReadIndexError>> {
-        let acknowledged = Index(self.chosen.len() as u64);
+        let acknowledged = Index(self.committed_entries.len() as u64);
         let read = self.raft(id)?.read_index();
         if let Ok(read) = read {
             self.member(id).reads.insert(read, acknowledged);
@@ -537,7 +549,7 @@ impl Cluster {
         self.files.insert((position.index, position.term), content);
         let snapshot = snapshot_id(position, self.map_bytes);
         raft.snapshot_published(snapshot);
-        self.pump(id);
+        self.process_ready(id);
         Some(snapshot)
     }
 

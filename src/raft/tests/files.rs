@@ -80,7 +80,7 @@ impl Disk {
     }
 
     /// Completes the pending reads.
-    pub(super) fn read_ends(&mut self) {
+    pub(super) fn complete_reads(&mut self) {
         self.here = std::mem::take(&mut self.reading);
     }
 

@@ -4,7 +4,7 @@ use raftmap_storage::types::NodeId;
 
 use super::cluster::{config, disk_id};
 use super::steady::incarnation;
-use super::units::{follower_of_two, restored, said};
+use super::units::{drain_messages, follower_of_two, restored};
 use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
 use crate::raft::{Body, Config, Incarnation, Raft, Version};
 
@@ -16,8 +16,9 @@ fn on_second_disk(id: u64) -> Incarnation {
     Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 2) }
 }
 
-fn called(raft: &mut Raft) -> Vec<u64> {
-    let calls = said(raft).into_iter().filter(|sent| matches!(sent.message.body, Body::Call { .. }));
+fn called_peers(raft: &mut Raft) -> Vec<u64> {
+    let calls =
+        drain_messages(raft).into_iter().filter(|sent| matches!(sent.message.body, Body::Call { .. }));
     calls.map(|sent| sent.to.0).collect()
 }
 
@@ -29,7 +30,7 @@ fn a_hello_with_a_new_disk_id_marks_the_old_incarnation_as_displaced() {
     assert!(raft.is_displaced(incarnation(2)));
     assert!(!raft.is_displaced(on_second_disk(2)));
     assert!(!raft.is_displaced(Incarnation { id: NodeId(2), disk: ANY_DISK }));
-    assert!(called(&mut raft).is_empty(), "protocol 1 has no calls");
+    assert!(called_peers(&mut raft).is_empty(), "protocol 1 has no calls");
 }
 
 #[test]
@@ -38,10 +39,10 @@ fn a_full_table_of_peers_records_only_the_hellos_of_known_nodes() {
     let mut raft = Raft::new(config, restored(&[1], 1)).unwrap();
     let known: Vec<u64> = (2..).take(MEMBERS_MAX).collect();
     known.iter().for_each(|id| hello(&mut raft, incarnation(*id)));
-    assert_eq!(called(&mut raft), known);
+    assert_eq!(called_peers(&mut raft), known);
     hello(&mut raft, on_second_disk(100));
     hello(&mut raft, on_second_disk(2));
-    assert_eq!(called(&mut raft), [2]);
+    assert_eq!(called_peers(&mut raft), [2]);
     assert!(!raft.is_displaced(incarnation(100)));
     assert!(raft.is_displaced(incarnation(2)));
 }

@@ -5,8 +5,8 @@ use raftmap_storage::types::NodeId;
 use super::cluster::{Cluster, config, disk_id};
 use super::members::member;
 use super::steady::{
-    LEADER, UNHEARD, commit, configuration, dynamic_cluster, incarnation, newcomer, node, pass, request,
-    request_twice, static_cluster,
+    LEADER, UNRESPONSIVE_TICKS, commit, configuration, dynamic_cluster, incarnation, newcomer, node, request,
+    request_twice, run_ticks, static_cluster,
 };
 use crate::raft::membership::configuration::{LOST_DISK, MEMBERS_MAX, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
@@ -70,7 +70,7 @@ fn an_empty_initial_member_counts_as_lost_once_it_has_timed_out() {
     let (mut cluster, join) = (static_cluster(3, Version::V2), AdminRequest::Join(newcomer(3)));
     assert_eq!(request(&mut cluster, &join), Ok(()), "it has bootstrapped since it asked");
     cluster.crash(NodeId(3), 0);
-    pass(&mut cluster, config(LEADER).replacement_wait());
+    run_ticks(&mut cluster, config(LEADER).replacement_wait());
     assert!(matches!(request(&mut cluster, &join), Err(AdminError::UnderWay { .. })));
     assert_eq!(configuration(&mut cluster).disk_of(NodeId(3)), Some(LOST_DISK));
 }
@@ -110,7 +110,7 @@ fn the_leader_reports_a_joiner_that_needs_a_snapshot() {
     let mut cluster = dynamic_cluster(3);
     cluster.join(NodeId(4), None);
     admit(&mut cluster, 4);
-    pass(&mut cluster, 6);
+    run_ticks(&mut cluster, 6);
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to install a snapshot"));
     assert!(node(&mut cluster, 1).sends_snapshot());
     let follower = node(&mut cluster, 2);
@@ -122,7 +122,7 @@ fn the_leader_reports_a_joiner_that_lags_and_then_one_that_is_silent() {
     let mut cluster = dynamic_cluster(3);
     admit(&mut cluster, 4);
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to catch up"));
-    pass(&mut cluster, UNHEARD);
+    run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("node 4 to answer"));
 }
 
@@ -132,7 +132,7 @@ fn a_joiner_that_has_caught_up_waits_only_for_a_quorum() {
     cluster.join(NodeId(4), Some(LEADER));
     admit(&mut cluster, 4);
     assert_eq!(waits_for(&mut cluster).as_deref(), Some("a quorum to respond before node 4 is promoted"));
-    pass(&mut cluster, 10);
+    run_ticks(&mut cluster, 10);
     assert_eq!((role(&mut cluster, 4), waits_for(&mut cluster)), (Role::Voter, None));
 }
 
@@ -143,7 +143,7 @@ fn the_initial_voters_are_promoted_together() {
     for (id, voters) in [(2, 1), (3, 3)] {
         cluster.join(NodeId(id), Some(LEADER));
         assert!(request(&mut cluster, &AdminRequest::Join(newcomer(id))).is_err());
-        pass(&mut cluster, 30);
+        run_ticks(&mut cluster, 30);
         assert_eq!(node(&mut cluster, id).configuration().voters().count(), voters);
         assert!(node(&mut cluster, id).is_in_configuration());
     }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 
 use super::cluster::config;
-use super::units::{NoStore, follower_of_two, from_leader as from_peer, restored, said};
+use super::units::{NoStore, drain_messages, follower_of_two, from_leader as from_peer, restored};
 use crate::raft::entry::{self, VOTERS_MAX};
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::TERM_MAX;
@@ -36,7 +36,7 @@ fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
         raft.tick();
     }
     from_peer(&mut raft, TERM_MAX.0, Body::PreVoteReply { granted: true });
-    assert_eq!(said(&mut raft).len(), 2, "a pre-vote request and a vote request");
+    assert_eq!(drain_messages(&mut raft).len(), 2, "a pre-vote request and a vote request");
     assert_eq!((raft.soft_state().role, raft.soft_state().term), (RoleKind::Candidate, TERM_MAX));
     (0..1_000).for_each(|_| raft.tick());
     raft.check_invariants();
@@ -45,21 +45,21 @@ fn a_candidate_that_loses_in_the_maximum_term_stops_campaigning() {
 }
 
 /// A store whose reads never complete.
-struct Hung;
+struct HungStore;
 
-impl EvictedEntries for Hung {
+impl EvictedEntries for HungStore {
     fn read(&mut self, _: Index, _: Index, _: usize) -> Result<Option<Vec<Entry>>, ReadError> {
         Ok(None)
     }
 }
 
 /// Runs a leader of two whose reads of committed entries hang. Returns it, and the ticks until it stepped down.
-fn leads_without_reading(syncs: bool) -> (Raft, u32) {
+fn lead_with_hung_reads(syncs: bool) -> (Raft, u32) {
     let on_disk = Restored { tail: vec![], sealed_through: Index(1), ..restored(&[1], 1) };
     let mut raft = Raft::new(config(NodeId(1)), on_disk).unwrap();
     let hear = |raft: &mut Raft, body, syncs| {
         from_peer(raft, 2, body);
-        if let Some((number, _)) = raft.ready(&mut Hung).unwrap().batch.filter(|_| syncs) {
+        if let Some((number, _)) = raft.ready(&mut HungStore).unwrap().batch.filter(|_| syncs) {
             raft.on_durable(number);
         }
     };
@@ -82,7 +82,7 @@ fn leads_without_reading(syncs: bool) -> (Raft, u32) {
 /// The leader cannot apply entries, so every client read would wait.
 #[test]
 fn a_leader_whose_log_read_hangs_steps_down_and_campaigns_only_after_the_read() {
-    let (mut raft, ticks) = leads_without_reading(true);
+    let (mut raft, ticks) = lead_with_hung_reads(true);
     assert_eq!(ticks, 81, "eight of the shortest election timeouts");
     (0..1_000).for_each(|_| raft.tick());
     assert_eq!(raft.soft_state().role, RoleKind::Follower);
@@ -94,7 +94,7 @@ fn a_leader_whose_log_read_hangs_steps_down_and_campaigns_only_after_the_read() 
 /// With a read-only load, no write would reveal the hung disk.
 #[test]
 fn a_leader_waiting_for_a_log_read_probes_its_disk_and_steps_down_sooner() {
-    assert_eq!(leads_without_reading(false).1, 21);
+    assert_eq!(lead_with_hung_reads(false).1, 21);
 }
 
 /// The follower skips the entries and reports that it is full, but accepts a new leader's no-op. It reports once when there is
@@ -102,7 +102,8 @@ fn a_leader_waiting_for_a_log_read_probes_its_disk_and_steps_down_sooner() {
 #[test]
 fn a_follower_with_a_full_disk_accepts_a_no_op_but_no_commands() {
     let mut raft = follower_of_two(&[1], 1000);
-    let bodies = |raft: &mut Raft| said(raft).into_iter().map(|sent| sent.message.body).collect::<Vec<_>>();
+    let bodies =
+        |raft: &mut Raft| drain_messages(raft).into_iter().map(|sent| sent.message.body).collect::<Vec<_>>();
     let append = |raft: &mut Raft, index, payload| {
         let prev = Position::new(index - 1, if index == 2 { 1 } else { 2 });
         let entries = vec![Entry::new(Position::new(index, 2), payload)];
@@ -244,7 +245,7 @@ fn a_leader_that_cannot_commit_probes_its_disk_and_steps_down_if_the_probe_hangs
 /// A healthy disk takes longer for more bytes: 64 KiB a tick is fast enough.
 #[test]
 fn a_leader_gives_its_disk_more_time_for_a_large_write() {
-    let patience = |bytes: usize| {
+    let ticks_until_step_down = |bytes: usize| {
         let mut raft = leader_of_two();
         raft.propose(entry::command(&vec![0; bytes])).unwrap();
         let ticks = (1..200).find(|_| {
@@ -255,7 +256,7 @@ fn a_leader_gives_its_disk_more_time_for_a_large_write() {
         });
         ticks.expect("the leader steps down, since the write never completes")
     };
-    assert_eq!(patience(1_000_000) - patience(1), 15);
+    assert_eq!(ticks_until_step_down(1_000_000) - ticks_until_step_down(1), 15);
 }
 
 /// A leader that has committed its no-op, and has one pending read.
@@ -263,7 +264,7 @@ fn leader_of_two() -> Raft {
     let mut raft = follower_of_two(&[1], 1000);
     for _ in 0..100 {
         raft.tick();
-        for sent in said(&mut raft) {
+        for sent in drain_messages(&mut raft) {
             let body = match &sent.message.body {
                 Body::PreVote { .. } => Body::PreVoteReply { granted: true },
                 Body::Vote { .. } => Body::VoteReply { granted: true },

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use raftmap_storage::types::{NodeId, Position};
 
 use super::cluster::{Cluster, address};
-use super::dice::Dice;
+use super::dice::TestRng;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
@@ -31,7 +31,7 @@ pub(super) fn joiner(cluster: &Cluster, id: NodeId, wanted_role: WantedRole) -> 
 }
 
 /// Turns a configuration into the first one with disk ids.
-pub(super) fn name_disks(cluster: &Cluster, configuration: &mut Configuration) {
+pub(super) fn record_disk_ids(cluster: &Cluster, configuration: &mut Configuration) {
     (configuration.cluster_version, configuration.origin) = (Version::V2, [7; 32]);
     for (id, named) in &mut configuration.members {
         *named = member(cluster.incarnation(*id), named.role);
@@ -39,7 +39,7 @@ pub(super) fn name_disks(cluster: &Cluster, configuration: &mut Configuration) {
 }
 
 /// Requests a change to these members, as a joint configuration if the voters change.
-pub(super) fn ask_for(
+pub(super) fn request_change(
     cluster: &mut Cluster,
     leader: NodeId,
     mut next: Configuration,
@@ -47,54 +47,54 @@ pub(super) fn ask_for(
     let raft = cluster.raft(leader).unwrap();
     let before = raft.configuration().clone();
     if before.cluster_version == next.cluster_version && !next.voters().eq(before.voters()) {
-        next.outgoing = before.voting();
+        next.outgoing = before.incoming_voters();
     }
     raft.change(&next)
 }
 
 /// One random membership event.
-pub(super) fn come_and_go(cluster: &mut Cluster, dice: &mut Dice) {
-    let id = NodeId(dice.below(cluster.members.len()) as u64 + 1);
-    if dice.per_mille(3) && cluster.members.len() < 7 {
+pub(super) fn random_membership_event(cluster: &mut Cluster, rng: &mut TestRng) {
+    let id = NodeId(rng.below(cluster.members.len()) as u64 + 1);
+    if rng.per_mille(3) && cluster.members.len() < 7 {
         cluster.join(NodeId(cluster.members.len() as u64 + 1), None);
     }
-    if dice.per_mille(3) && may_lose(cluster, id) {
+    if rng.per_mille(3) && can_lose_disk(cluster, id) {
         cluster.join(id, None);
     }
     let Some(leader) = cluster.leader() else { return };
-    if dice.per_mille(20) && may_lose(cluster, id) {
+    if rng.per_mille(20) && can_lose_disk(cluster, id) {
         let _under_way = cluster.raft(leader).unwrap().admin_request(&AdminRequest::Remove(id));
     }
-    if dice.per_mille(5) {
+    if rng.per_mille(5) {
         cluster.raft(leader).unwrap().transfer_leadership();
     }
-    if dice.per_mille(200) && cluster.members[&id].raft.is_some() {
-        report(cluster, leader, id);
+    if rng.per_mille(200) && cluster.members[&id].raft.is_some() {
+        request_join(cluster, leader, id);
     }
-    cluster.pump(leader);
+    cluster.process_ready(leader);
 }
 
 /// Whether the committed entries and any change in progress survive the loss of this node's disk.
-fn may_lose(cluster: &Cluster, id: NodeId) -> bool {
-    let last = cluster.chosen.last().map_or(Position::ZERO, |entry| entry.position);
+fn can_lose_disk(cluster: &Cluster, id: NodeId) -> bool {
+    let last = cluster.committed_entries.last().map_or(Position::ZERO, |entry| entry.position);
     let has_begun = |id: NodeId| cluster.members[&id].disk.last() != Position::ZERO;
     let remains = |incarnation: Incarnation| {
-        incarnation.id != id && cluster.is_on(incarnation, last) && has_begun(incarnation.id)
+        incarnation.id != id && cluster.is_on_disk(incarnation, last) && has_begun(incarnation.id)
     };
-    let does_without = |configuration: &Configuration| configuration.agrees(remains);
+    let does_without = |configuration: &Configuration| configuration.is_quorum(remains);
     let in_use = cluster
         .members
         .values()
         .filter_map(|member| member.raft.as_ref())
         .map(|raft| raft.configuration().clone());
     let on_disks = cluster.ids().into_iter().map(|other| cluster.newest_on_disk(other));
-    in_use
-        .chain(on_disks)
-        .all(|configuration| does_without(&configuration) && does_without(&entered(&configuration)))
+    in_use.chain(on_disks).all(|configuration| {
+        does_without(&configuration) && does_without(&with_joiners_promoted(&configuration))
+    })
 }
 
 /// The configuration with all joiners promoted, which may be appended at any moment.
-fn entered(configuration: &Configuration) -> Configuration {
+fn with_joiners_promoted(configuration: &Configuration) -> Configuration {
     let mut entered = configuration.clone();
     let joining = entered.members.values_mut().filter(|member| matches!(member.role, Role::Joining { .. }));
     joining.for_each(|member| member.role = Role::Voter);
@@ -102,7 +102,7 @@ fn entered(configuration: &Configuration) -> Configuration {
 }
 
 /// Sends a node's join request, and acts on the response as an operator would.
-pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
+pub(super) fn request_join(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
     let joiner = AdminRequest::Join(joiner(cluster, id, WantedRole::Vote { replacing: None }));
     let incarnation = cluster.incarnation(id);
     let incarnations: Vec<Incarnation> =
@@ -129,7 +129,7 @@ pub(super) fn report(cluster: &mut Cluster, leader: NodeId, id: NodeId) {
 }
 
 /// Whether a node with an empty log accepts this member's snapshot: it must have disk ids once the cluster has them.
-pub(super) fn fills(cluster: &Cluster, id: NodeId) -> bool {
+pub(super) fn has_snapshot_for_joiners(cluster: &Cluster, id: NodeId) -> bool {
     let cluster_version = |configuration: &Configuration| configuration.cluster_version;
     let in_force =
         cluster.members[&id].raft.as_ref().map_or(Version::V1, |raft| cluster_version(raft.configuration()));
@@ -138,7 +138,7 @@ pub(super) fn fills(cluster: &Cluster, id: NodeId) -> bool {
 }
 
 /// Whether all nodes are voters, and no configuration is joint.
-pub(super) fn all_vote(cluster: &Cluster) -> bool {
+pub(super) fn are_all_voters(cluster: &Cluster) -> bool {
     let configurations =
         cluster.members.values().filter_map(|member| member.raft.as_ref()).map(|raft| raft.configuration());
     let votes = |configuration: &Configuration| {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use raftmap_storage::types::{Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
 
 use super::cluster::config;
-use super::dice::Dice;
+use super::dice::TestRng;
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{
@@ -14,7 +14,7 @@ use crate::raft::{
 
 const MESSAGES: usize = 30_000;
 
-impl Dice {
+impl TestRng {
     /// Mostly small, sometimes at the edges of what a number can be.
     fn number(&mut self) -> u64 {
         match self.below(12) {
@@ -25,7 +25,7 @@ impl Dice {
         }
     }
 
-    fn yes(&mut self) -> bool {
+    fn coin(&mut self) -> bool {
         self.below(2) == 0
     }
 
@@ -51,9 +51,9 @@ impl Dice {
     fn body(&mut self) -> Body {
         match self.below(11) {
             0 => Body::PreVote { last: self.position() },
-            1 => Body::PreVoteReply { granted: self.yes() },
-            2 => Body::Vote { last: self.position(), transfer: self.yes() },
-            3 => Body::VoteReply { granted: self.yes() },
+            1 => Body::PreVoteReply { granted: self.coin() },
+            2 => Body::Vote { last: self.position(), transfer: self.coin() },
+            3 => Body::VoteReply { granted: self.coin() },
             4 | 5 => {
                 let prev = self.position();
                 Body::Append(Append {
@@ -63,17 +63,18 @@ impl Dice {
                     entries: self.entries(prev),
                 })
             }
-            6 => {
-                Body::AppendReply(AppendOutcome::Accepted { matched: Index(self.number()), full: self.yes() })
-            }
+            6 => Body::AppendReply(AppendOutcome::Accepted {
+                matched: Index(self.number()),
+                full: self.coin(),
+            }),
             7 => Body::AppendReply(AppendOutcome::Rejected {
                 number: self.number(),
                 prev: Index(self.number()),
                 last: Index(self.number()),
-                conflict: self.yes().then(|| self.position()),
+                conflict: self.coin().then(|| self.position()),
             }),
             8 => Body::Heartbeat { commit: Index(self.number()), round: self.number() },
-            9 => Body::HeartbeatReply { round: self.number(), stuck: self.yes() },
+            9 => Body::HeartbeatReply { round: self.number(), stuck: self.coin() },
             _ => self.snapshot(),
         }
     }
@@ -99,22 +100,22 @@ fn core() -> Raft {
 }
 
 /// Makes one random call and carries out the resulting work. Most batches are synced at once.
-fn one_step(raft: &mut Raft, dice: &mut Dice, term: u64) {
-    for _ in 0..dice.below(4) {
+fn random_call(raft: &mut Raft, rng: &mut TestRng, term: u64) {
+    for _ in 0..rng.below(4) {
         raft.tick();
     }
-    let from = NodeId(1 + dice.below(4) as u64);
-    let term = if dice.below(8) == 0 { dice.number() } else { term + dice.below(2) as u64 };
-    raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term: Term(term), body: dice.body() });
+    let from = NodeId(1 + rng.below(4) as u64);
+    let term = if rng.below(8) == 0 { rng.number() } else { term + rng.below(2) as u64 };
+    raft.step(Incarnation { id: from, disk: ANY_DISK }, Message { term: Term(term), body: rng.body() });
     raft.check_invariants();
-    if dice.below(4) == 0 {
+    if rng.below(4) == 0 {
         let _follower_or_full = raft.propose(entry::command(&[1; 30]));
         let _follower_or_early = raft.read_index();
     }
     while raft.has_ready() {
         let ready = raft.ready(&mut NoStore).unwrap();
         raft.check_invariants();
-        if let Some((number, _)) = ready.batch.filter(|_| dice.below(4) > 0) {
+        if let Some((number, _)) = ready.batch.filter(|_| rng.below(4) > 0) {
             raft.on_durable(number);
             raft.check_invariants();
         }
@@ -123,7 +124,7 @@ fn one_step(raft: &mut Raft, dice: &mut Dice, term: u64) {
 
 #[test]
 fn random_messages_cause_no_panic_and_break_no_invariant() {
-    let mut dice = Dice(1);
+    let mut rng = TestRng(1);
     let mut raft = core();
     let mut roles = std::collections::BTreeSet::new();
     for message in 0..MESSAGES {
@@ -133,9 +134,9 @@ fn random_messages_cause_no_panic_and_break_no_invariant() {
             raft = core();
         }
         let term = raft.status().term.0;
-        one_step(&mut raft, &mut dice, term);
+        random_call(&mut raft, &mut rng, term);
         roles.insert(format!("{:?}", raft.status().role));
-        raft.on_durable(BatchNumber(dice.number()));
+        raft.on_durable(BatchNumber(rng.number()));
     }
     assert_eq!(roles.len(), 4, "only {roles:?} were reached");
 }

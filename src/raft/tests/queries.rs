@@ -5,8 +5,8 @@ use std::sync::Arc;
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 
 use super::cluster::{Cluster, config};
-use super::steady::{LEADER, commit, configuration, dynamic_cluster, node, pass, settle};
-use super::units::{NoStore, follower_of_two, from_leader, said};
+use super::steady::{LEADER, commit, configuration, dynamic_cluster, node, run_ticks, settle};
+use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, BatchNumber, Body, Lookup, Ready, Regression, SoftState, entry};
 
@@ -22,7 +22,7 @@ fn two_voters() -> Arc<Configuration> {
 fn a_log_lookup_distinguishes_compacted_entries_from_absent_entries() {
     let mut raft = follower_of_two(&[1], 1000);
     from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot: snapshot(), configuration: two_voters() });
-    said(&mut raft);
+    drain_messages(&mut raft);
     let entry = Entry::new(Position::new(6, 3), entry::command(b"x"));
     let append =
         Append { number: 1, prev: snapshot().position, commit: Index(5), entries: vec![entry.clone()] };
@@ -43,10 +43,10 @@ fn a_wait_for_commits_is_futile_only_without_a_leader() {
     assert!(!node(&mut cluster, 1).is_commit_wait_futile());
     assert!(!node(&mut cluster, 2).is_commit_wait_futile());
     cluster.cut.insert((LEADER, NodeId(2)));
-    pass(&mut cluster, config(LEADER).election_ticks.1.into());
+    run_ticks(&mut cluster, config(LEADER).election_ticks.1.into());
     assert!(node(&mut cluster, 2).is_commit_wait_futile());
     cluster.cut.clear();
-    pass(&mut cluster, 3);
+    run_ticks(&mut cluster, 3);
     assert!(!node(&mut cluster, 2).is_commit_wait_futile());
 }
 
@@ -62,7 +62,7 @@ fn the_followers_with_the_lowest_ids_count_as_spare_to_the_quorum() {
     next.members.remove(&NodeId(4));
     commit(&mut cluster, next);
     assert!(spared(&mut cluster).is_empty(), "the configuration is joint");
-    pass(&mut cluster, 1);
+    run_ticks(&mut cluster, 1);
     assert_eq!(spared(&mut cluster), [2]);
 }
 
@@ -96,7 +96,7 @@ fn a_leader_with_unfinished_work_needs_every_tick() {
     let mut cluster = idle();
     cluster.crash(NodeId(3), 0);
     node(&mut cluster, 1).propose(entry::command(b"x")).unwrap();
-    pass(&mut cluster, 6);
+    run_ticks(&mut cluster, 6);
     assert_eq!(node(&mut cluster, 1).ticks_until_due(), 1, "a follower lags");
 
     let mut cluster = idle();

@@ -7,7 +7,7 @@
 use raftmap_storage::types::{Index, NodeId, frame_len};
 
 use super::cluster::{Cluster, config};
-use super::dice::Dice;
+use super::dice::TestRng;
 use super::members;
 use crate::raft::Version;
 use crate::raft::{RoleKind, entry};
@@ -20,9 +20,9 @@ const LARGEST: u64 = 130;
 const LOG_BYTES: u64 = 1_000;
 
 /// Prints the seed if the test panics.
-struct Named(u64);
+struct SeedOnPanic(u64);
 
-impl Drop for Named {
+impl Drop for SeedOnPanic {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let seed = self.0;
@@ -33,27 +33,27 @@ impl Drop for Named {
 
 #[test]
 fn random_faults_break_no_raft_invariant_and_the_cluster_converges() {
-    each_world(|seed| drop(storm(seed, false, Version::V2)));
+    for_each_seed(|seed| drop(run_with_faults(seed, false, Version::V2)));
 }
 
 /// Disks are lost and replaced, nodes join, voters are removed, and leadership is transferred.
 #[test]
 fn membership_changes_under_random_faults_break_no_invariant() {
-    each_world(|seed| drop(storm(seed, true, Version::V2)));
+    for_each_seed(|seed| drop(run_with_faults(seed, true, Version::V2)));
 }
 
 /// The cluster begins at version 3, and half of its proposals span several indexes.
 #[test]
 fn multi_index_entries_stay_atomic_under_random_faults() {
     let mut spans = 0;
-    each_world(|seed| {
-        let chosen = storm(seed, seed % 2 == 1, Version::V3).chosen;
-        spans += chosen.iter().filter(|entry| entry::span(&entry.payload) > 1).count();
+    for_each_seed(|seed| {
+        let committed_entries = run_with_faults(seed, seed % 2 == 1, Version::V3).committed_entries;
+        spans += committed_entries.iter().filter(|entry| entry::span(&entry.payload) > 1).count();
     });
     assert!(spans > 0, "no span was committed");
 }
 
-fn each_world(world: impl FnMut(u64)) {
+fn for_each_seed(world: impl FnMut(u64)) {
     if let Ok(seed) = std::env::var("RAFTMAP_SEED") {
         return [seed.parse().unwrap()].into_iter().for_each(world);
     }
@@ -62,36 +62,36 @@ fn each_world(world: impl FnMut(u64)) {
     (0..worlds).for_each(world);
 }
 
-fn storm(seed: u64, changes: bool, protocol: Version) -> Cluster {
-    let _named = Named(seed);
-    let mut dice = Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
-    let mut cluster = build(&mut dice, seed, protocol);
+fn run_with_faults(seed: u64, changes: bool, protocol: Version) -> Cluster {
+    let _named = SeedOnPanic(seed);
+    let mut rng = TestRng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) ^ 0x5DEE_CE66);
+    let mut cluster = build(&mut rng, seed, protocol);
     cluster.quiet = true;
-    let lost = dice.below(150);
-    let trouble = 1 + dice.below(4);
+    let lost = rng.below(150);
+    let fault_rate = 1 + rng.below(4);
     for step in 0..STEPS {
-        disturb(&mut cluster, &mut dice, trouble);
-        live(&mut cluster, &mut dice, step, lost);
+        inject_faults(&mut cluster, &mut rng, fault_rate);
+        random_step(&mut cluster, &mut rng, step, lost);
         if changes {
-            members::come_and_go(&mut cluster, &mut dice);
+            members::random_membership_event(&mut cluster, &mut rng);
         }
         if step % 50 == 0 {
-            cluster.check_everything();
+            cluster.check_logs_and_maps();
             check_bound(&cluster);
         }
     }
-    calm(&mut cluster, changes);
-    cluster.check_everything();
+    heal_and_converge(&mut cluster, changes);
+    cluster.check_logs_and_maps();
     cluster
 }
 
-fn build(dice: &mut Dice, seed: u64, protocol: Version) -> Cluster {
-    let size = [1, 2, 3, 3, 3, 3, 5, 5][dice.below(8)];
-    let bounded = dice.per_mille(600);
-    let lowest = [LOG_BYTES, 400][dice.below(2)];
-    let (entries, window) = (1 + dice.below(8), 1 + dice.below(4));
-    let tail_bytes = [0, 60, 500, 100_000][dice.below(4)];
-    let slow = dice.per_mille(500);
+fn build(rng: &mut TestRng, seed: u64, protocol: Version) -> Cluster {
+    let size = [1, 2, 3, 3, 3, 3, 5, 5][rng.below(8)];
+    let bounded = rng.per_mille(600);
+    let lowest = [LOG_BYTES, 400][rng.below(2)];
+    let (entries, window) = (1 + rng.below(8), 1 + rng.below(4));
+    let tail_bytes = [0, 60, 500, 100_000][rng.below(4)];
+    let slow = rng.per_mille(500);
     let mut cluster = Cluster::new(size, |id| {
         let mut config = config(id);
         config.seed = seed;
@@ -105,41 +105,41 @@ fn build(dice: &mut Dice, seed: u64, protocol: Version) -> Cluster {
         config
     });
     cluster.members.values_mut().for_each(|member| member.disk.slow = slow);
-    cluster.map_bytes = [0, 20, 200][dice.below(3)];
+    cluster.map_bytes = [0, 20, 200][rng.below(3)];
     cluster
 }
 
-fn any_member(cluster: &Cluster, dice: &mut Dice) -> NodeId {
-    NodeId(dice.below(cluster.members.len()) as u64 + 1)
+fn any_member(cluster: &Cluster, rng: &mut TestRng) -> NodeId {
+    NodeId(rng.below(cluster.members.len()) as u64 + 1)
 }
 
 /// Injects random faults, at a rate that depends on the seed.
-fn disturb(cluster: &mut Cluster, dice: &mut Dice, trouble: usize) {
-    let id = any_member(cluster, dice);
-    if dice.per_mille(4 * trouble) {
-        let frames_kept = dice.below(6);
+fn inject_faults(cluster: &mut Cluster, rng: &mut TestRng, fault_rate: usize) {
+    let id = any_member(cluster, rng);
+    if rng.per_mille(4 * fault_rate) {
+        let frames_kept = rng.below(6);
         cluster.crash(id, frames_kept);
     }
-    if dice.per_mille(60) && cluster.members[&id].raft.is_none() {
+    if rng.per_mille(60) && cluster.members[&id].raft.is_none() {
         cluster.start(id);
         cluster.connect(id);
     }
-    if dice.per_mille(5 * trouble) {
-        let other = any_member(cluster, dice);
+    if rng.per_mille(5 * fault_rate) {
+        let other = any_member(cluster, rng);
         cluster.cut.insert((id, other));
-        if dice.per_mille(700) {
+        if rng.per_mille(700) {
             cluster.cut.insert((other, id));
         }
     }
-    if dice.per_mille(15) {
+    if rng.per_mille(15) {
         cluster.cut.clear();
     }
-    if dice.per_mille(20) {
+    if rng.per_mille(20) {
         cluster.member(id).held = true;
     }
-    if dice.per_mille(150) {
+    if rng.per_mille(150) {
         cluster.member(id).held = false;
-        cluster.pump(id);
+        cluster.process_ready(id);
     }
 }
 
@@ -163,33 +163,33 @@ fn check_bound(cluster: &Cluster) {
 }
 
 /// One random step of normal operation.
-fn live(cluster: &mut Cluster, dice: &mut Dice, step: usize, lost: usize) {
-    let id = any_member(cluster, dice);
-    if dice.per_mille(400) {
+fn random_step(cluster: &mut Cluster, rng: &mut TestRng, step: usize, lost: usize) {
+    let id = any_member(cluster, rng);
+    if rng.per_mille(400) {
         cluster.tick(id);
     }
-    let target = if dice.per_mille(800) { cluster.leader().unwrap_or(id) } else { id };
-    if dice.per_mille(250) {
-        propose(cluster, target, step, dice.below(120));
+    let target = if rng.per_mille(800) { cluster.leader().unwrap_or(id) } else { id };
+    if rng.per_mille(250) {
+        propose(cluster, target, step, rng.below(120));
     }
-    if dice.per_mille(80) {
+    if rng.per_mille(80) {
         cluster.read(target);
-        cluster.pump(target);
+        cluster.process_ready(target);
     }
-    if dice.per_mille(100) {
+    if rng.per_mille(100) {
         cluster.sync(id);
-        cluster.pump(id);
+        cluster.process_ready(id);
     }
-    if dice.per_mille(30) {
+    if rng.per_mille(30) {
         cluster.snapshot(id);
     }
-    if dice.per_mille(200) {
-        cluster.read_ends(id);
+    if rng.per_mille(200) {
+        cluster.complete_reads(id);
     }
     seal(cluster, id);
-    carry_snapshots(cluster, dice);
-    for _ in 0..dice.below(4) {
-        deliver_one(cluster, dice, lost);
+    transfer_snapshots(cluster, rng);
+    for _ in 0..rng.below(4) {
+        deliver_one(cluster, rng, lost);
     }
 }
 
@@ -204,7 +204,7 @@ fn propose(cluster: &mut Cluster, id: NodeId, step: usize, size: usize) {
             let _busy_or_follower = raft.propose(entry::command(&body));
         }
     }
-    cluster.pump(id);
+    cluster.process_ready(id);
 }
 
 /// Seals all durable entries at once, so that as many as possible are evicted.
@@ -217,49 +217,50 @@ fn seal(cluster: &mut Cluster, id: NodeId) {
 }
 
 /// Plays the hosts' part: sends the requested snapshots after a random delay.
-fn carry_snapshots(cluster: &mut Cluster, dice: &mut Dice) {
+fn transfer_snapshots(cluster: &mut Cluster, rng: &mut TestRng) {
     let Some(from) = cluster.leader() else { return };
     let Some(raft) = cluster.raft(from) else { return };
     let status = raft.status();
     for peer in status.peers {
-        if peer.state != crate::raft::PeerState::Snapshot || !dice.per_mille(100) {
+        if peer.state != crate::raft::PeerState::Snapshot || !rng.per_mille(100) {
             continue;
         }
-        if !members::fills(cluster, from) {
+        if !members::has_snapshot_for_joiners(cluster, from) {
             cluster.snapshot(from);
         }
-        let snapshot = cluster.members[&from].disk.snapshot.filter(|_| members::fills(cluster, from));
-        let arrives = !cluster.is_cut(from, peer.id) && dice.per_mille(800);
+        let snapshot =
+            cluster.members[&from].disk.snapshot.filter(|_| members::has_snapshot_for_joiners(cluster, from));
+        let arrives = !cluster.is_cut(from, peer.id) && rng.per_mille(800);
         let result = if arrives { snapshot.ok_or(()) } else { Err(()) };
         let incarnation = cluster.incarnation(peer.id);
         if let Some(raft) = cluster.raft(from) {
             raft.snapshot_sent(incarnation, result);
         }
-        cluster.pump(from);
-        if let (Ok(snapshot), true) = (result, dice.per_mille(900)) {
+        cluster.process_ready(from);
+        if let (Ok(snapshot), true) = (result, rng.per_mille(900)) {
             cluster.install(from, peer.id, status.term, snapshot);
         }
     }
 }
 
 /// Any message may come next, twice, or never.
-fn deliver_one(cluster: &mut Cluster, dice: &mut Dice, lost: usize) {
+fn deliver_one(cluster: &mut Cluster, rng: &mut TestRng, lost: usize) {
     if cluster.network.is_empty() {
         return;
     }
-    let near = cluster.network.len().min(1 + dice.below(6));
-    let Some(envelope) = cluster.network.remove(dice.below(near)) else { return };
-    if cluster.is_cut(envelope.from.id, envelope.to) || dice.per_mille(lost) {
+    let near = cluster.network.len().min(1 + rng.below(6));
+    let Some(envelope) = cluster.network.remove(rng.below(near)) else { return };
+    if cluster.is_cut(envelope.from.id, envelope.to) || rng.per_mille(lost) {
         return;
     }
-    if dice.per_mille(50) {
+    if rng.per_mille(50) {
         cluster.network.push_back(envelope.clone());
     }
     cluster.deliver(envelope);
 }
 
 /// Ends all faults, and waits until a leader commits a command and all members converge.
-fn calm(cluster: &mut Cluster, changes: bool) {
+fn heal_and_converge(cluster: &mut Cluster, changes: bool) {
     cluster.cut.clear();
     for id in cluster.ids() {
         cluster.member(id).held = false;
@@ -267,30 +268,30 @@ fn calm(cluster: &mut Cluster, changes: bool) {
             cluster.start(id);
             cluster.connect(id);
         }
-        cluster.pump(id);
+        cluster.process_ready(id);
     }
-    let mut dice = Dice(1);
+    let mut rng = TestRng(1);
     let mut proposed = false;
     for _ in 0..400 {
         for id in cluster.ids() {
             cluster.tick(id);
             cluster.snapshot(id);
-            cluster.read_ends(id);
+            cluster.complete_reads(id);
             seal(cluster, id);
         }
-        carry_snapshots(cluster, &mut dice);
+        transfer_snapshots(cluster, &mut rng);
         while let Some(envelope) = cluster.network.pop_front() {
             cluster.deliver(envelope);
         }
         if let Some(leader) = cluster.leader().filter(|_| changes) {
-            cluster.ids().into_iter().for_each(|id| members::report(cluster, leader, id));
+            cluster.ids().into_iter().for_each(|id| members::request_join(cluster, leader, id));
         }
         // A change waits until the earlier proposals are committed.
         if let Some(leader) = cluster.leader().filter(|leader| !changes || is_idle(cluster, *leader)) {
             proposed |= cluster.raft(leader).is_some_and(|raft| raft.propose(entry::command(b"end")).is_ok());
-            cluster.pump(leader);
+            cluster.process_ready(leader);
         }
-        if proposed && has_settled(cluster) && (!changes || members::all_vote(cluster)) {
+        if proposed && has_settled(cluster) && (!changes || members::are_all_voters(cluster)) {
             return;
         }
     }

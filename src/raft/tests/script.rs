@@ -49,7 +49,7 @@ use raftmap_storage::types::{ClusterId, Entry, HardState, Index, NodeId, Positio
 
 use super::cluster::{Cluster, Envelope, address, config, disk_id};
 use super::files::{Disk, Queue};
-use super::members::{ask_for, joiner, member, name_disks};
+use super::members::{joiner, member, record_disk_ids, request_change};
 use super::trace::{describe, describe_configuration, role};
 use crate::raft::Version;
 use crate::raft::entry;
@@ -75,7 +75,7 @@ pub(super) fn run(name: &str) {
         writeln!(actual, "{line}").unwrap();
         if line == "----" {
             in_trace = true;
-            cluster.check_everything();
+            cluster.check_logs_and_maps();
             for traced in cluster.trace.drain(..) {
                 writeln!(actual, "{traced}").unwrap();
             }
@@ -94,12 +94,12 @@ pub(super) fn run(name: &str) {
 }
 
 /// The arguments of a command: positional, and `key=value`.
-struct Words<'a> {
+struct CommandArgs<'a> {
     plain: Vec<&'a str>,
     named: BTreeMap<&'a str, &'a str>,
 }
 
-impl<'a> Words<'a> {
+impl<'a> CommandArgs<'a> {
     fn new(line: &'a str) -> Self {
         let (named, plain): (Vec<&str>, Vec<&str>) =
             line.split_whitespace().partition(|word| word.contains('='));
@@ -143,108 +143,108 @@ fn position(word: &str) -> Position {
 }
 
 fn command(cluster: &mut Cluster, line: &str) {
-    let words = Words::new(line);
-    match words.get(0) {
-        "cluster" => start_cluster(cluster, &words),
+    let args = CommandArgs::new(line);
+    match args.get(0) {
+        "cluster" => start_cluster(cluster, &args),
         "founded" => {
-            start_cluster(cluster, &words);
+            start_cluster(cluster, &args);
             for line in ["elect n1", "change n1 disks", "settle", "tick n1 3", "settle"] {
                 command(cluster, line);
             }
             cluster.trace.clear();
         }
-        "restore" => restore(cluster, &words),
-        "campaign" => campaign(cluster, node(words.get(1))),
+        "restore" => restore(cluster, &args),
+        "campaign" => campaign(cluster, node(args.get(1))),
         "elect" => {
-            campaign(cluster, node(words.get(1)));
+            campaign(cluster, node(args.get(1)));
             settle(cluster);
         }
-        "tick" => tick(cluster, &words),
+        "tick" => tick(cluster, &args),
         "pass" => {
-            let told = cluster.trace.len();
-            for _ in 0..words.count(1) {
+            let traced = cluster.trace.len();
+            for _ in 0..args.count(1) {
                 cluster.ids().into_iter().for_each(|id| cluster.tick(id));
                 settle(cluster);
             }
-            cluster.trace.truncate(told);
+            cluster.trace.truncate(traced);
         }
-        "propose" => propose(cluster, &words),
-        "read" => (0..words.count(2)).for_each(|_| read(cluster, node(words.get(1)))),
+        "propose" => propose(cluster, &args),
+        "read" => (0..args.count(2)).for_each(|_| read(cluster, node(args.get(1)))),
         "hand_over" => {
-            let id = node(words.get(1));
+            let id = node(args.get(1));
             if !cluster.raft(id).unwrap().transfer_leadership() {
-                cluster.say(format!("n{id} has nobody to hand over to"));
+                cluster.trace_line(format!("n{id} has nobody to hand over to"));
             }
-            cluster.pump(id);
+            cluster.process_ready(id);
         }
         "settle" => settle(cluster),
-        "deliver" => pass(cluster, &words, true),
-        "drop" => pass(cluster, &words, false),
-        "cut" => cut(cluster, &words),
+        "deliver" => deliver_or_drop_on_link(cluster, &args, true),
+        "drop" => deliver_or_drop_on_link(cluster, &args, false),
+        "cut" => cut(cluster, &args),
         "heal" => cluster.cut.clear(),
-        "hold" => cluster.member(node(words.get(1))).held = true,
+        "hold" => cluster.member(node(args.get(1))).held = true,
         "sync" => {
-            let id = node(words.get(1));
-            (0..words.count(2)).for_each(|_| cluster.sync(id));
-            cluster.pump(id);
+            let id = node(args.get(1));
+            (0..args.count(2)).for_each(|_| cluster.sync(id));
+            cluster.process_ready(id);
         }
         "release" => {
-            cluster.member(node(words.get(1))).held = false;
-            cluster.pump(node(words.get(1)));
+            cluster.member(node(args.get(1))).held = false;
+            cluster.process_ready(node(args.get(1)));
         }
-        "crash" => cluster.crash(node(words.get(1)), 0),
-        "restart" => cluster.start(node(words.get(1))),
-        "lose" => lose(cluster, &words),
+        "crash" => cluster.crash(node(args.get(1)), 0),
+        "restart" => cluster.start(node(args.get(1))),
+        "lose" => lose_synced_data(cluster, &args),
         "snapshot" => {
-            cluster.snapshot(node(words.get(1)));
+            cluster.snapshot(node(args.get(1)));
         }
-        "transfer" => transfer(cluster, &words),
-        "inject" => inject(cluster, &words),
-        "join" => cluster.join(node(words.get(1)), words.plain.get(2).map(|from| node(from))),
+        "transfer" => transfer(cluster, &args),
+        "inject" => inject(cluster, &args),
+        "join" => cluster.join(node(args.get(1)), args.plain.get(2).map(|from| node(from))),
         "found" => {
-            let (id, voters) = (node(words.get(1)), cluster.ids().into_iter().collect());
+            let (id, voters) = (node(args.get(1)), cluster.ids().into_iter().collect());
             let bootstrap = entry::Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() };
             cluster.raft(id).unwrap().bootstrap(&bootstrap).unwrap();
-            cluster.pump(id);
+            cluster.process_ready(id);
         }
-        "change" => change(cluster, &words),
-        "connect" => cluster.connect(node(words.get(1))),
+        "change" => change(cluster, &args),
+        "connect" => cluster.connect(node(args.get(1))),
         "met" => {
-            let incarnation = cluster.incarnation(node(words.get(2)));
-            cluster.raft(node(words.get(1))).unwrap().met(
+            let incarnation = cluster.incarnation(node(args.get(2)));
+            cluster.raft(node(args.get(1))).unwrap().met(
                 incarnation,
-                words.max_protocol(),
+                args.max_protocol(),
                 ([127, 0, 0, 1], 7000).into(),
             );
         }
-        "wish" => admin_request(cluster, &words),
+        "wish" => admin_request(cluster, &args),
         "configuration" => {
-            let id = node(words.get(1));
+            let id = node(args.get(1));
             let configuration = describe_configuration(cluster.raft(id).unwrap().configuration());
-            cluster.say(format!("n{id} counts {configuration}"));
+            cluster.trace_line(format!("n{id} counts {configuration}"));
         }
         "check_voters" => {
-            let id = node(words.get(1));
+            let id = node(args.get(1));
             cluster.voter_check = cluster.raft(id).unwrap().check_voters();
-            cluster.pump(id);
+            cluster.process_ready(id);
         }
         "tolerance" => {
-            let (id, check) = (node(words.get(1)), cluster.voter_check.unwrap());
+            let (id, check) = (node(args.get(1)), cluster.voter_check.unwrap());
             let tolerance = cluster.raft(id).unwrap().tolerance(&check);
-            cluster.say(format!("n{id} tolerates: {tolerance:?}"));
+            cluster.trace_line(format!("n{id} tolerates: {tolerance:?}"));
         }
-        "status" => status(cluster, node(words.get(1))),
-        "log" => show_log(cluster, node(words.get(1))),
+        "status" => status(cluster, node(args.get(1))),
+        "log" => show_log(cluster, node(args.get(1))),
         "queue" => queue(cluster),
         unknown => panic!("command: {unknown}"),
     }
 }
 
-fn start_cluster(cluster: &mut Cluster, words: &Words<'_>) {
-    *cluster = Cluster::new(words.get(1).parse().unwrap(), |id| {
+fn start_cluster(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    *cluster = Cluster::new(args.get(1).parse().unwrap(), |id| {
         let mut config = config(id);
         let own = format!("n{id}.");
-        for (knob, value) in &words.named {
+        for (knob, value) in &args.named {
             let value: usize = value.parse().unwrap();
             let knob = match knob.split_once('.') {
                 Some(_) => knob.strip_prefix(&own).unwrap_or("another's"),
@@ -266,23 +266,23 @@ fn start_cluster(cluster: &mut Cluster, words: &Words<'_>) {
         }
         config
     });
-    cluster.map_bytes = words.number("map");
+    cluster.map_bytes = args.number("map");
 }
 
-fn restore(cluster: &mut Cluster, words: &Words<'_>) {
-    let id = node(words.get(1));
-    let terms = words.named.get("log").map_or(Vec::new(), |terms| terms.split(',').collect());
+fn restore(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let id = node(args.get(1));
+    let terms = args.named.get("log").map_or(Vec::new(), |terms| terms.split(',').collect());
     let entry = |(at, term): (usize, &&str)| {
         let position = Position::new(at as u64 + 1, term.parse().unwrap());
         Entry::new(position, entry::command(position.to_string().as_bytes()))
     };
     let mut log: Vec<Entry> = terms.iter().enumerate().map(entry).collect();
-    let snapshotted = words.number("snapshot") as usize;
+    let snapshotted = args.number("snapshot") as usize;
     let snapshot = (snapshotted > 0).then(|| cluster.add_file(log[..snapshotted].to_vec()));
     let last_term = log.last().map_or(Term(1), |entry| entry.position.term);
     let log = log.split_off(snapshotted);
-    let term = words.named.get("term").map_or(last_term, |term| Term(term.parse().unwrap()));
-    let vote = words.named.get("vote").map(|vote| node(vote));
+    let term = args.named.get("term").map_or(last_term, |term| Term(term.parse().unwrap()));
+    let vote = args.named.get("vote").map(|vote| node(vote));
     let member = cluster.member(id);
     member.disk = Disk { hard_state: HardState { term, vote }, snapshot, log, ..Disk::default() };
     member.queue = Queue::new();
@@ -299,24 +299,24 @@ fn campaign(cluster: &mut Cluster, id: NodeId) {
             return;
         }
     }
-    cluster.say(format!("n{id} does not campaign"));
+    cluster.trace_line(format!("n{id} does not campaign"));
 }
 
-fn tick(cluster: &mut Cluster, words: &Words<'_>) {
-    let who = match words.get(1) {
+fn tick(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let ids = match args.get(1) {
         "all" => cluster.ids(),
         one => vec![node(one)],
     };
-    for _ in 0..words.count(2) {
-        who.iter().for_each(|id| cluster.tick(*id));
+    for _ in 0..args.count(2) {
+        ids.iter().for_each(|id| cluster.tick(*id));
     }
 }
 
-fn propose(cluster: &mut Cluster, words: &Words<'_>) {
-    let id = node(words.get(1));
-    let size = words.number("size") as usize;
-    for _ in 0..words.number("count").max(1) {
-        let payload = match words.get(2) {
+fn propose(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let id = node(args.get(1));
+    let size = args.number("size") as usize;
+    for _ in 0..args.number("count").max(1) {
+        let payload = match args.get(2) {
             "no-op" => entry::no_op(),
             "kind3" => Bytes::from_static(&[3]),
             "empty" => Bytes::new(),
@@ -328,23 +328,23 @@ fn propose(cluster: &mut Cluster, words: &Words<'_>) {
         };
         let outcome = cluster.raft(id).unwrap().propose(payload);
         match outcome {
-            Ok(position) => cluster.say(format!("n{id} takes {position}")),
-            Err(error) => cluster.say(format!("n{id} refuses: {error}")),
+            Ok(position) => cluster.trace_line(format!("n{id} takes {position}")),
+            Err(error) => cluster.trace_line(format!("n{id} refuses: {error}")),
         }
     }
-    cluster.pump(id);
+    cluster.process_ready(id);
 }
 
 /// `change n1 disks` records the initial voters' disk ids. `n4?` adds a joiner, `n4?n3` one that replaces n3, and `(n4)` a
 /// learner. `-n3` removes a member.
-fn change(cluster: &mut Cluster, words: &Words<'_>) {
-    let id = node(words.get(1));
+fn change(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let id = node(args.get(1));
     let mut next = (**cluster.raft(id).unwrap().configuration()).clone();
-    for word in &words.plain[2..] {
+    for word in &args.plain[2..] {
         if let Some(gone) = word.strip_prefix('-') {
             next.members.remove(&node(gone));
         } else if *word == "disks" {
-            name_disks(cluster, &mut next);
+            record_disk_ids(cluster, &mut next);
         } else {
             let (name, role) = match word.split_once('?') {
                 Some((name, other)) => {
@@ -357,85 +357,90 @@ fn change(cluster: &mut Cluster, words: &Words<'_>) {
             next.members.insert(incarnation.id, member(incarnation, role));
         }
     }
-    let said = match ask_for(cluster, id, next) {
+    let output = match request_change(cluster, id, next) {
         Ok(position) => format!("n{id} takes {position}"),
         Err(error) => format!("n{id} refuses: {error}"),
     };
-    cluster.say(said);
-    cluster.pump(id);
+    cluster.trace_line(output);
+    cluster.process_ready(id);
 }
 
-fn admin_request(cluster: &mut Cluster, words: &Words<'_>) {
-    let id = node(words.get(1));
-    let whom = words.plain.get(3).map(|whom| node(whom));
-    let admin_request = match words.get(2) {
+fn admin_request(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let id = node(args.get(1));
+    let target = args.plain.get(3).map(|target| node(target));
+    let admin_request = match args.get(2) {
         "join" => {
-            let wanted_role = match words.has("copy") {
+            let wanted_role = match args.has("copy") {
                 true => WantedRole::Copy,
                 false => {
-                    WantedRole::Vote { replacing: words.named.get("instead_of").map(|other| node(other)) }
+                    WantedRole::Vote { replacing: args.named.get("instead_of").map(|other| node(other)) }
                 }
             };
-            let joiner = joiner(cluster, whom.unwrap(), wanted_role);
-            let origin = joiner.origin.filter(|_| !words.has("empty"));
-            let address = if words.has("moved") { address(NodeId(90)) } else { joiner.address };
-            AdminRequest::Join(Joiner { max_protocol: words.max_protocol(), origin, address, ..joiner })
+            let joiner = joiner(cluster, target.unwrap(), wanted_role);
+            let origin = joiner.origin.filter(|_| !args.has("empty"));
+            let address = if args.has("moved") { address(NodeId(90)) } else { joiner.address };
+            AdminRequest::Join(Joiner { max_protocol: args.max_protocol(), origin, address, ..joiner })
         }
-        "remove" => AdminRequest::Remove(whom.unwrap()),
-        "allow" => AdminRequest::Allow(whom.unwrap()),
-        "lead" => AdminRequest::Lead(whom),
+        "remove" => AdminRequest::Remove(target.unwrap()),
+        "allow" => AdminRequest::Allow(target.unwrap()),
+        "lead" => AdminRequest::Lead(target),
         "revoke" => AdminRequest::Revoke([1; 32]),
         unknown => panic!("wish: {unknown}"),
     };
-    let said = match cluster.raft(id).unwrap().admin_request(&admin_request) {
+    let output = match cluster.raft(id).unwrap().admin_request(&admin_request) {
         Ok(()) => format!("n{id} grants it"),
         Err(AdminError::NotLeader { leader }) => format!("n{id} is not the leader, {leader:?} is"),
         Err(error) => format!("n{id} answers: {error}"),
     };
-    cluster.say(said);
-    cluster.pump(id);
+    cluster.trace_line(output);
+    cluster.process_ready(id);
 }
 
 fn read(cluster: &mut Cluster, id: NodeId) {
     match cluster.read(id).unwrap() {
-        Ok(read) => cluster.say(format!("n{id} takes read {}", read.0)),
-        Err(error) => cluster.say(format!("n{id} refuses: {error}")),
+        Ok(read) => cluster.trace_line(format!("n{id} takes read {}", read.0)),
+        Err(error) => cluster.trace_line(format!("n{id} refuses: {error}")),
     }
 }
 
 fn settle(cluster: &mut Cluster) {
-    cluster.ids().into_iter().for_each(|id| cluster.pump(id));
+    cluster.ids().into_iter().for_each(|id| cluster.process_ready(id));
     for _ in 0..10_000 {
         let Some(envelope) = cluster.network.pop_front() else { return };
-        transfer_leadership(cluster, envelope, true);
+        deliver_or_drop(cluster, envelope, true);
     }
     panic!("the cluster does not settle");
 }
 
-fn transfer_leadership(cluster: &mut Cluster, envelope: Envelope, arrives: bool) {
+fn deliver_or_drop(cluster: &mut Cluster, envelope: Envelope, arrives: bool) {
     let arrives = arrives && !cluster.is_cut(envelope.from.id, envelope.to);
     let sign = if arrives { "->" } else { "-x" };
-    cluster.say(format!("n{} {sign} n{} {}", envelope.from.id, envelope.to, describe(&envelope.message)));
+    cluster.trace_line(format!(
+        "n{} {sign} n{} {}",
+        envelope.from.id,
+        envelope.to,
+        describe(&envelope.message)
+    ));
     if arrives {
         cluster.deliver(envelope);
     }
 }
 
 /// Delivers or drops the messages on a link.
-fn pass(cluster: &mut Cluster, words: &Words<'_>, arrives: bool) {
-    let (from, to) = link(words.get(1));
-    cluster.pump(from);
-    for _ in 0..words.plain.get(2).map_or(usize::MAX, |count| count.parse().unwrap()) {
+fn deliver_or_drop_on_link(cluster: &mut Cluster, args: &CommandArgs<'_>, arrives: bool) {
+    let (from, to) = link(args.get(1));
+    cluster.process_ready(from);
+    for _ in 0..args.plain.get(2).map_or(usize::MAX, |count| count.parse().unwrap()) {
         let on_link = |envelope: &Envelope| envelope.from.id == from && envelope.to == to;
         let Some(at) = cluster.network.iter().position(on_link) else { return };
         let envelope = cluster.network.remove(at).unwrap();
-        transfer_leadership(cluster, envelope, arrives);
+        deliver_or_drop(cluster, envelope, arrives);
     }
 }
 
-fn cut(cluster: &mut Cluster, words: &Words<'_>) {
-    let one = node(words.get(1));
-    let others = match words.plain.get(2) {
+fn cut(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let one = node(args.get(1));
+    let others = match args.plain.get(2) {
         Some(other) => vec![node(other)],
         None => cluster.ids(),
     };
@@ -445,25 +450,25 @@ fn cut(cluster: &mut Cluster, words: &Words<'_>) {
 }
 
 /// Makes a disk lose synced data.
-fn lose(cluster: &mut Cluster, words: &Words<'_>) {
-    let member = cluster.member(node(words.get(1)));
+fn lose_synced_data(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let member = cluster.member(node(args.get(1)));
     assert!(member.raft.is_none(), "crash the node first");
-    let keep = words.count(2) - member.disk.base().index.0 as usize;
+    let keep = args.count(2) - member.disk.base().index.0 as usize;
     member.disk.log.truncate(keep);
-    if let Some(term) = words.named.get("term") {
+    if let Some(term) = args.named.get("term") {
         member.disk.hard_state = HardState { term: Term(term.parse().unwrap()), vote: None };
     }
-    cluster.lied = true;
+    cluster.has_lost_data = true;
 }
 
-fn transfer(cluster: &mut Cluster, words: &Words<'_>) {
-    let (from, to) = link(words.get(1));
+fn transfer(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let (from, to) = link(args.get(1));
     let snapshot = cluster.member(from).disk.snapshot.unwrap();
     let sender = cluster.raft(from).unwrap();
     let term = sender.status().term;
     assert!(sender.sends_snapshot(), "the leader has not requested a transfer");
-    let result = if words.has("fail") { Err(()) } else { Ok(snapshot) };
-    if words.has("early") {
+    let result = if args.has("fail") { Err(()) } else { Ok(snapshot) };
+    if args.has("early") {
         cluster.install(from, to, term, snapshot);
         settle(cluster);
     }
@@ -471,41 +476,41 @@ fn transfer(cluster: &mut Cluster, words: &Words<'_>) {
     if let Some(sender) = cluster.raft(from) {
         sender.snapshot_sent(incarnation, result);
     }
-    cluster.pump(from);
-    if !words.has("fail") && !words.has("unheard") && !words.has("early") {
+    cluster.process_ready(from);
+    if !args.has("fail") && !args.has("unheard") && !args.has("early") {
         cluster.install(from, to, term, snapshot);
     }
 }
 
-fn inject(cluster: &mut Cluster, words: &Words<'_>) {
-    let (from, to) = link(words.get(1));
-    let term = Term(words.get(2).strip_prefix('t').unwrap().parse().unwrap());
-    let place = |name: &str| words.named.get(name).map_or(Position::ZERO, |word| position(word));
-    let index = |name: &str| Index(words.number(name));
-    let granted = words.has("granted");
-    let body = match words.get(3) {
-        "PreVote" => Body::PreVote { last: place("last") },
+fn inject(cluster: &mut Cluster, args: &CommandArgs<'_>) {
+    let (from, to) = link(args.get(1));
+    let term = Term(args.get(2).strip_prefix('t').unwrap().parse().unwrap());
+    let position_arg = |name: &str| args.named.get(name).map_or(Position::ZERO, |word| position(word));
+    let index = |name: &str| Index(args.number(name));
+    let granted = args.has("granted");
+    let body = match args.get(3) {
+        "PreVote" => Body::PreVote { last: position_arg("last") },
         "PreVoteReply" => Body::PreVoteReply { granted },
-        "Vote" => Body::Vote { last: place("last"), transfer: words.has("transfer") },
+        "Vote" => Body::Vote { last: position_arg("last"), transfer: args.has("transfer") },
         "VoteReply" => Body::VoteReply { granted },
         "Append" => {
-            let (number, prev) = (words.number("number"), place("prev"));
-            Body::Append(Append { number, prev, commit: index("commit"), entries: injected_entries(words) })
+            let (number, prev) = (args.number("number"), position_arg("prev"));
+            Body::Append(Append { number, prev, commit: index("commit"), entries: injected_entries(args) })
         }
         "Accepted" => {
-            Body::AppendReply(AppendOutcome::Accepted { matched: index("matched"), full: words.has("full") })
+            Body::AppendReply(AppendOutcome::Accepted { matched: index("matched"), full: args.has("full") })
         }
         "Rejected" => Body::AppendReply(AppendOutcome::Rejected {
-            number: words.number("number"),
+            number: args.number("number"),
             prev: index("prev"),
             last: index("last"),
-            conflict: words.named.get("conflict").map(|word| position(word)),
+            conflict: args.named.get("conflict").map(|word| position(word)),
         }),
-        "Heartbeat" => Body::Heartbeat { commit: index("commit"), round: words.number("round") },
-        "HeartbeatReply" => Body::HeartbeatReply { round: words.number("round"), stuck: words.has("stuck") },
+        "Heartbeat" => Body::Heartbeat { commit: index("commit"), round: args.number("round") },
+        "HeartbeatReply" => Body::HeartbeatReply { round: args.number("round"), stuck: args.has("stuck") },
         "InstallSnapshot" => {
-            cluster.lied = true; // nobody has ever had what it stands for
-            let position = place("snapshot");
+            cluster.has_lost_data = true; // nobody has ever had what it stands for
+            let position = position_arg("snapshot");
             let content: Vec<Entry> = (1..=position.index.0)
                 .map(|index| Position { index: Index(index), ..position })
                 .map(|position| Entry::new(position, entry::command(position.to_string().as_bytes())))
@@ -518,27 +523,27 @@ fn inject(cluster: &mut Cluster, words: &Words<'_>) {
             Body::InstallSnapshot { snapshot, configuration }
         }
         "TimeoutNow" => Body::TimeoutNow,
-        "Call" => Body::Call { start: Start { count: words.number("start"), mark: 0 } },
+        "Call" => Body::Call { start: Start { count: args.number("start"), mark: 0 } },
         unknown => panic!("message: {unknown}"),
     };
-    let from = match words.named.get("disk") {
+    let from = match args.named.get("disk") {
         Some(count) => Incarnation { id: from, disk: disk_id(from, count.parse().unwrap()) },
         None => Incarnation { id: from, disk: disk_id(from, 1) },
     };
-    transfer_leadership(cluster, Envelope { from, to, message: Message { term, body } }, true);
+    deliver_or_drop(cluster, Envelope { from, to, message: Message { term, body } }, true);
 }
 
-fn injected_entries(words: &Words<'_>) -> Vec<Entry> {
-    let positions = words.named.get("entries").map_or(Vec::new(), |list| list.split(',').collect());
+fn injected_entries(args: &CommandArgs<'_>) -> Vec<Entry> {
+    let positions = args.named.get("entries").map_or(Vec::new(), |list| list.split(',').collect());
     let mut entries: Vec<Entry> = positions
         .into_iter()
         .map(position)
         .map(|position| Entry::new(position, entry::command(position.to_string().as_bytes())))
         .collect();
-    if words.has("damaged") {
+    if args.has("damaged") {
         entries.iter_mut().for_each(|entry| entry.payload_crc ^= 1);
     }
-    if words.has("reserved") {
+    if args.has("reserved") {
         entries.iter_mut().for_each(|entry| *entry = Entry::new(entry.position, Bytes::from_static(&[9])));
     }
     entries
@@ -570,7 +575,7 @@ fn status(cluster: &mut Cluster, id: NodeId) {
         };
         write!(line, " [n{} matched={} next={} {state}]", peer.id, peer.matched, peer.next).unwrap();
     }
-    cluster.say(line);
+    cluster.trace_line(line);
 }
 
 fn show_log(cluster: &mut Cluster, id: NodeId) {
@@ -583,11 +588,16 @@ fn show_log(cluster: &mut Cluster, id: NodeId) {
     for index in base.index.next().0..=log.last().index.0 {
         write!(line, " {}", log.position_at(Index(index)).unwrap()).unwrap();
     }
-    cluster.say(line);
+    cluster.trace_line(line);
 }
 
 fn queue(cluster: &mut Cluster) {
     for envelope in cluster.network.clone() {
-        cluster.say(format!("n{} .. n{} {}", envelope.from.id, envelope.to, describe(&envelope.message)));
+        cluster.trace_line(format!(
+            "n{} .. n{} {}",
+            envelope.from.id,
+            envelope.to,
+            describe(&envelope.message)
+        ));
     }
 }

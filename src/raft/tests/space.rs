@@ -3,7 +3,7 @@
 use raftmap_storage::types::{Entry, Index, Position};
 
 use super::steady::{dynamic_cluster, node};
-use super::units::{follower_of_two, from_leader, said};
+use super::units::{drain_messages, follower_of_two, from_leader};
 use crate::raft::{Append, AppendOutcome, Body, ProposeError, Raft, entry};
 
 /// An append of commands of these terms, from index 2 on.
@@ -14,7 +14,7 @@ fn append(terms: &[u64]) -> Body {
 }
 
 fn responses(raft: &mut Raft) -> Vec<Body> {
-    said(raft).into_iter().map(|sent| sent.message.body).collect()
+    drain_messages(raft).into_iter().map(|sent| sent.message.body).collect()
 }
 
 fn accepted(matched: u64, full: bool) -> Body {

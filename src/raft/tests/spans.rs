@@ -21,7 +21,7 @@ fn run(cluster: &mut Cluster, ticks: u64) {
 }
 
 /// Three members that have a leader. The third supports protocols up to `third`, the others that or 3.
-fn three(third: Version) -> Cluster {
+fn three_members(third: Version) -> Cluster {
     let max_protocol = |id: NodeId| if id.0 == 3 { third } else { third.max(Version::V3) };
     let mut cluster = Cluster::new(3, |id| Config { max_protocol: max_protocol(id), ..config(id) });
     cluster.ids().into_iter().for_each(|id| cluster.connect(id));
@@ -43,7 +43,7 @@ fn restart(cluster: &mut Cluster, id: NodeId, max_protocol: Version) {
 
 #[test]
 fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait() {
-    let (mut cluster, upgrade_wait) = (three(Version::V2), config(NodeId(1)).upgrade_wait());
+    let (mut cluster, upgrade_wait) = (three_members(Version::V2), config(NodeId(1)).upgrade_wait());
     let version_after = |cluster: &mut Cluster, ticks| {
         run(cluster, ticks);
         let raft = leader(cluster);
@@ -68,7 +68,7 @@ fn spans_are_refused_until_every_member_has_supported_them_for_the_upgrade_wait(
 
 #[test]
 fn a_new_cluster_begins_at_version_3_and_admits_no_older_node() {
-    let mut cluster = three(Version::V3);
+    let mut cluster = three_members(Version::V3);
     cluster.join(NodeId(4), None);
     cluster.member(NodeId(4)).config.max_protocol = Version::V2;
     let join = AdminRequest::Join(members::joiner(&cluster, NodeId(4), WantedRole::Copy));
@@ -84,9 +84,9 @@ fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
         run(cluster, ticks);
         leader(cluster).configuration().cluster_version
     };
-    assert_eq!(version_after(&mut three(Version::V4), 0), Version::V4, "a new cluster does not wait");
+    assert_eq!(version_after(&mut three_members(Version::V4), 0), Version::V4, "a new cluster does not wait");
     for old in [Version::V2, Version::V3] {
-        let mut cluster = three(old);
+        let mut cluster = three_members(old);
         [1, 2].into_iter().for_each(|id| restart(&mut cluster, NodeId(id), Version::V4));
         assert_eq!(version_after(&mut cluster, upgrade_wait + 100), old);
         restart(&mut cluster, NodeId(3), Version::V4);
@@ -97,11 +97,11 @@ fn version_4_waits_for_every_member_and_may_follow_version_2_directly() {
 
 #[test]
 fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
-    let mut cluster = three(Version::V3);
+    let mut cluster = three_members(Version::V3);
     let id = cluster.leader().unwrap();
     let from = cluster.incarnation(NodeId(id.0 % 3 + 1));
     let last = leader(&mut cluster).propose(entry::span_of(3, b"")).unwrap();
-    cluster.pump(id);
+    cluster.process_ready(id);
     let raft = leader(&mut cluster);
     let mut matched_after = |matched| {
         let body = Body::AppendReply(AppendOutcome::Accepted { matched, full: false });
@@ -114,10 +114,10 @@ fn an_acknowledgement_inside_a_span_does_not_advance_the_match_index() {
 
 #[test]
 fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
-    let mut cluster = three(Version::V3);
+    let mut cluster = three_members(Version::V3);
     let deposed = cluster.leader().unwrap();
     let lost = [(); 3].map(|()| leader(&mut cluster).propose(entry::command(b"lost")).unwrap())[2];
-    cluster.pump(deposed);
+    cluster.process_ready(deposed);
     cluster.network.clear();
     cluster.crash(deposed, usize::MAX);
     run(&mut cluster, 100);
@@ -133,7 +133,7 @@ fn a_deposed_leader_whose_log_ends_inside_a_span_of_its_successor_catches_up() {
 
 #[test]
 fn spans_of_the_largest_size_never_pass_the_limit_of_the_log() {
-    let mut cluster = three(Version::V3);
+    let mut cluster = three_members(Version::V3);
     let raft = leader(&mut cluster);
     raft.core.config.log_bytes_max = Some(4_000);
     while let Some(body_len) = (raft.room_for_span() as usize).checked_sub(entry::SPAN_HEAD) {

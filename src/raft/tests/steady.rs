@@ -3,14 +3,14 @@
 use raftmap_storage::types::NodeId;
 
 use super::cluster::{Cluster, address, config, disk_id};
-use super::members::{ask_for, name_disks};
+use super::members::{record_disk_ids, request_change};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{Config, Incarnation, Raft, RoleKind, Version};
 
 pub(super) const LEADER: NodeId = NodeId(1);
 /// Ticks after which a leader no longer counts a silent follower as heard: three quorum checks.
-pub(super) const UNHEARD: u64 = 30;
+pub(super) const UNRESPONSIVE_TICKS: u64 = 30;
 
 pub(super) fn node(cluster: &mut Cluster, id: u64) -> &mut Raft {
     cluster.raft(NodeId(id)).unwrap()
@@ -23,17 +23,17 @@ pub(super) fn incarnation(id: u64) -> Incarnation {
 
 /// Delivers messages until none is left. No time passes.
 pub(super) fn settle(cluster: &mut Cluster) {
-    cluster.ids().into_iter().for_each(|id| cluster.pump(id));
+    cluster.ids().into_iter().for_each(|id| cluster.process_ready(id));
     while let Some(envelope) = cluster.network.pop_front() {
         if cluster.members.contains_key(&envelope.to) && !cluster.is_cut(envelope.from.id, envelope.to) {
             cluster.deliver(envelope);
         }
     }
-    cluster.check_everything();
+    cluster.check_logs_and_maps();
 }
 
 /// Lets time pass on all nodes, and delivers all messages after each tick.
-pub(super) fn pass(cluster: &mut Cluster, ticks: u64) {
+pub(super) fn run_ticks(cluster: &mut Cluster, ticks: u64) {
     for _ in 0..ticks {
         cluster.ids().into_iter().for_each(|id| cluster.tick(id));
         settle(cluster);
@@ -46,7 +46,7 @@ pub(super) fn elect(cluster: &mut Cluster) {
         cluster.tick(LEADER);
     }
     settle(cluster);
-    pass(cluster, 3);
+    run_ticks(cluster, 3);
     assert_eq!(cluster.leader(), Some(LEADER));
 }
 
@@ -61,9 +61,9 @@ pub(super) fn static_cluster(size: u64, max_protocol: Version) -> Cluster {
 pub(super) fn dynamic_cluster(size: u64) -> Cluster {
     let mut cluster = static_cluster(size, Version::V1);
     let mut next = configuration(&mut cluster);
-    name_disks(&cluster, &mut next);
+    record_disk_ids(&cluster, &mut next);
     commit(&mut cluster, next);
-    pass(&mut cluster, 3);
+    run_ticks(&mut cluster, 3);
     cluster
 }
 
@@ -74,7 +74,7 @@ pub(super) fn configuration(cluster: &mut Cluster) -> Configuration {
 
 /// Appends a configuration and commits it. A joint configuration stays in effect until the next tick.
 pub(super) fn commit(cluster: &mut Cluster, next: Configuration) {
-    let position = ask_for(cluster, LEADER, next).unwrap();
+    let position = request_change(cluster, LEADER, next).unwrap();
     settle(cluster);
     assert_eq!(node(cluster, 1).commit_index(), position.index);
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use raftmap_storage::types::{ClusterId, Index, NodeId, Term};
 
 use super::cluster::config;
-use super::units::{NoStore, follower_of_two, from_leader, restored, said};
+use super::units::{NoStore, drain_messages, follower_of_two, from_leader, restored};
 use crate::raft::entry::Bootstrap;
 use crate::raft::message::TERM_MAX;
 use crate::raft::{Body, Raft, Restored, RoleKind};
@@ -40,7 +40,7 @@ fn a_candidate_with_a_stuck_disk_stops_campaigning() {
 #[test]
 fn no_election_follows_the_highest_term() {
     let mut raft = candidate(TERM_MAX);
-    said(&mut raft);
+    drain_messages(&mut raft);
     (0..TIMEOUTS).for_each(|_| raft.tick());
     assert_eq!(role_and_term(&raft), (RoleKind::Follower, TERM_MAX));
     from_leader(&mut raft, TERM_MAX.0, HEARTBEAT);
@@ -62,7 +62,7 @@ fn a_follower_obeys_timeout_now_only_from_its_known_leader() {
 fn bootstrapping_after_a_heartbeat_keeps_the_known_term_and_leader() {
     let mut raft = Raft::new(config(NodeId(1)), Restored::default()).unwrap();
     from_leader(&mut raft, 5, HEARTBEAT);
-    said(&mut raft);
+    drain_messages(&mut raft);
     let voters = [NodeId(1), NodeId(2)].into();
     raft.bootstrap(&Bootstrap { cluster: ClusterId::default(), voters, limits: Bytes::new() }).unwrap();
     let status = raft.status();

@@ -3,7 +3,9 @@
 use raftmap_storage::types::{Index, NodeId};
 
 use super::cluster::{Cluster, config};
-use super::steady::{LEADER, UNHEARD, dynamic_cluster, elect, incarnation, node, pass, settle};
+use super::steady::{
+    LEADER, UNRESPONSIVE_TICKS, dynamic_cluster, elect, incarnation, node, run_ticks, settle,
+};
 use crate::raft::log::Limits;
 use crate::raft::membership::request::{AdminError, AdminRequest};
 use crate::raft::role::progress::Progress;
@@ -30,7 +32,7 @@ fn a_voter_that_never_responded_adds_no_fault_tolerance() {
     let mut cluster = Cluster::new(3, config);
     cluster.crash(NodeId(3), 0);
     elect(&mut cluster);
-    pass(&mut cluster, UNHEARD);
+    run_ticks(&mut cluster, UNRESPONSIVE_TICKS);
     let check = node(&mut cluster, 1).check_voters().unwrap();
     settle(&mut cluster);
     assert_eq!(node(&mut cluster, 1).tolerance(&check), Tolerance::Voters(0));
@@ -41,7 +43,7 @@ fn a_reconnected_voter_adds_fault_tolerance_only_after_it_accepts_a_probe() {
     let mut cluster = dynamic_cluster(3);
     node(&mut cluster, 1).met(incarnation(3), Version::V1, ([127, 0, 0, 1], 7000).into());
     let check = node(&mut cluster, 1).check_voters().unwrap();
-    cluster.pump(LEADER);
+    cluster.process_ready(LEADER);
     let at = cluster.network.iter().position(|sent| matches!(sent.message.body, Body::Append(_)));
     let probe = cluster.network.remove(at.unwrap()).unwrap();
     assert_eq!(probe.to, NodeId(3));

@@ -71,16 +71,16 @@ pub(super) fn describe_configuration(configuration: &Configuration) -> String {
         Role::Joining { replacing: None } => format!("n{id}?"),
         Role::Joining { replacing: Some(other) } => format!("n{id}?n{other}"),
     };
-    let mut words: Vec<String> = configuration.members.iter().map(member).collect();
+    let mut args: Vec<String> = configuration.members.iter().map(member).collect();
     if configuration.is_joint() {
-        words.push("|".into());
-        words.extend(configuration.outgoing.keys().map(|id| format!("n{id}")));
+        args.push("|".into());
+        args.extend(configuration.outgoing.keys().map(|id| format!("n{id}")));
     }
-    words.join(" ")
+    args.join(" ")
 }
 
 fn describe_entry(entry: &Entry) -> String {
-    let what = match entry::kind(&entry.payload) {
+    let content = match entry::kind(&entry.payload) {
         Ok(Kind::NoOp) => "no-op".into(),
         Ok(Kind::Bootstrap) => "bootstrap".into(),
         Ok(Kind::Configuration) => describe_configuration(&Configuration::decode(&entry.payload).unwrap()),
@@ -91,12 +91,12 @@ fn describe_entry(entry: &Entry) -> String {
         Ok(Kind::Span) => format!("span of {}", entry::span(&entry.payload)),
         Err(error) => error.to_string(),
     };
-    if what == entry.position.to_string() { what } else { format!("{}:{what}", entry.position) }
+    if content == entry.position.to_string() { content } else { format!("{}:{content}", entry.position) }
 }
 
 impl Cluster {
     /// Traces the work in a `Ready`. Messages are traced when they arrive.
-    pub(super) fn tell(&mut self, id: NodeId, ready: &Ready) {
+    pub(super) fn trace_ready(&mut self, id: NodeId, ready: &Ready) {
         if let Some((_, batch)) = &ready.batch {
             let mut line = format!("n{id} writes");
             if let Some(HardState { term, vote }) = batch.hard_state {
@@ -113,32 +113,32 @@ impl Cluster {
                 let reset = if mark.reset { " reset" } else { "" };
                 write!(line, " snapshot={}{reset}", mark.snapshot.position).unwrap();
             }
-            self.say(line);
+            self.trace_line(line);
         }
         if let Some(snapshot) = ready.restore {
-            self.say(format!("n{id} restores {}", snapshot.position));
+            self.trace_line(format!("n{id} restores {}", snapshot.position));
         }
         if !ready.committed.is_empty() {
-            self.say(format!("n{id} applies [{}]", describe_entries(&ready.committed)));
+            self.trace_line(format!("n{id} applies [{}]", describe_entries(&ready.committed)));
         }
         for (read, index) in &ready.reads {
-            self.say(format!("n{id} answers read {} at {index}", read.0));
+            self.trace_line(format!("n{id} answers read {} at {index}", read.0));
         }
         for read in &ready.reads_failed {
-            self.say(format!("n{id} fails read {}", read.0));
+            self.trace_line(format!("n{id} fails read {}", read.0));
         }
         for peer in &ready.snapshots_wanted {
-            self.say(format!("n{id} wants a snapshot sent to n{}", peer.id));
+            self.trace_line(format!("n{id} wants a snapshot sent to n{}", peer.id));
         }
         if let Some(index) = ready.truncated_from {
-            self.say(format!("n{id} may have replaced entries from {index}"));
+            self.trace_line(format!("n{id} may have replaced entries from {index}"));
         }
         for regression in &ready.regressions {
             let (acknowledged, shown) = (regression.acknowledged, regression.shown);
-            self.say(format!("n{id} sees n{} show {shown} after {acknowledged}", regression.peer));
+            self.trace_line(format!("n{id} sees n{} show {shown} after {acknowledged}", regression.peer));
         }
         if let Some(StaleDirectoryReport { by, loss }) = ready.forgot {
-            self.say(format!("n{id} hears of n{by}: {loss}"));
+            self.trace_line(format!("n{id} hears of n{by}: {loss}"));
         }
         if let Some(SoftState { term, leader, role: kind }) = ready.status {
             let follows = match (kind, leader) {
@@ -146,7 +146,7 @@ impl Cluster {
                 (_, Some(leader)) => format!(" of n{leader}"),
                 (_, None) => " of nobody".into(),
             };
-            self.say(format!("n{id} is {}{follows} in t{term}", role(kind)));
+            self.trace_line(format!("n{id} is {}{follows} in t{term}", role(kind)));
         }
     }
 }

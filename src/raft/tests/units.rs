@@ -31,14 +31,14 @@ fn limits(count_max: usize, bytes_max: usize) -> Limits {
     Limits { count_max, bytes_max }
 }
 
-fn filled(index: u64, term: u64, size: usize) -> Entry {
+fn entry_of_size(index: u64, term: u64, size: usize) -> Entry {
     Entry::new(Position::new(index, term), Bytes::from(vec![1; size]))
 }
 
 /// A log of these terms from index 1 on, ten bytes each, with a heap of `tail` bytes.
 fn log(terms: &[u64], tail: usize) -> Log {
     let mut log = Log::new(Position::ZERO, Vec::new(), Vec::new(), Index(0), tail);
-    terms.iter().zip(1..).for_each(|(term, index)| log.append(filled(index, *term, 10)));
+    terms.iter().zip(1..).for_each(|(term, index)| log.append(entry_of_size(index, *term, 10)));
     log
 }
 
@@ -101,7 +101,7 @@ fn an_invalid_raft_config_is_refused_with_its_reason() {
 
 pub(super) fn restored(terms: &[u64], term: u64) -> Restored {
     let log = terms.iter().map(|term| EntryMeta { term: Term(*term), payload_len: 10 }).collect();
-    let tail = terms.iter().zip(1..).map(|(term, index)| filled(index, *term, 10)).collect();
+    let tail = terms.iter().zip(1..).map(|(term, index)| entry_of_size(index, *term, 10)).collect();
     Restored {
         hard_state: HardState { term: Term(term), vote: None },
         membership: Membership { voters: [NodeId(1), NodeId(2)].into() },
@@ -116,7 +116,7 @@ fn inconsistent_restored_state_is_refused_at_startup() {
     let start = |restored| Raft::new(config(NodeId(1)), restored);
     let refused = |restored| match start(restored) {
         Ok(_) => panic!("started"),
-        Err(ConfigError::Restored { at, what }) => (at.index.0, what),
+        Err(ConfigError::Restored { at, content }) => (at.index.0, content),
         Err(other) => panic!("{other}"),
     };
     assert!(start(restored(&[1, 2, 2], 2)).is_ok());
@@ -127,13 +127,13 @@ fn inconsistent_restored_state_is_refused_at_startup() {
     assert_eq!(refused(short.clone()), (1, "the entry is neither sealed nor in memory"));
     short.sealed_through = Index(1);
     assert!(start(short.clone()).is_ok());
-    short.tail[1] = filled(3, 1, 11);
+    short.tail[1] = entry_of_size(3, 1, 11);
     assert_eq!(refused(short), (3, "the entry differs from its metadata"));
     let mut long = restored(&[1, 1], 1);
     long.log.pop();
     assert_eq!(refused(long), (1, "the tail has more entries than the log"));
     let mut moved = restored(&[1, 1], 1);
-    moved.tail[0] = filled(7, 1, 10);
+    moved.tail[0] = entry_of_size(7, 1, 10);
     assert_eq!(refused(moved), (1, "the entry differs from its metadata"));
     let mut crowd = restored(&[1], 1);
     crowd.membership.voters = (1..=VOTERS_MAX as u64 + 1).map(NodeId).collect();
@@ -151,7 +151,7 @@ fn committed_entries_are_delivered_after_a_failed_log_read_is_retried() {
     restored.sealed_through = Index(3);
     let mut raft = Raft::new(config(NodeId(1)), restored).unwrap();
     raft.tick(); // alone, it leads at once
-    let mut store = Store((1..=3).map(|index| filled(index, 1, 10)).collect());
+    let mut store = Store((1..=3).map(|index| entry_of_size(index, 1, 10)).collect());
     let number = raft.ready(&mut store).unwrap().batch.unwrap().0;
     raft.on_durable(number);
     assert!(raft.ready(&mut NoStore).is_err());
@@ -167,16 +167,16 @@ pub(super) fn follower_of_two(terms: &[u64], tail_bytes: usize) -> Raft {
 }
 
 /// Syncs every batch, and returns all messages that the core sends.
-pub(super) fn said(raft: &mut Raft) -> Vec<Outbound> {
-    let mut said = Vec::new();
+pub(super) fn drain_messages(raft: &mut Raft) -> Vec<Outbound> {
+    let mut output = Vec::new();
     while raft.has_ready() {
         let ready = raft.ready(&mut NoStore).unwrap();
-        said.extend(ready.messages);
+        output.extend(ready.messages);
         if let Some((number, _)) = ready.batch {
             raft.on_durable(number);
         }
     }
-    said
+    output
 }
 
 pub(super) fn from_leader(raft: &mut Raft, term: u64, body: Body) {
@@ -216,12 +216,12 @@ fn entries_truncated_before_their_write_are_not_acknowledged() {
     let (number, batch) = raft.ready(&mut NoStore).unwrap().batch.unwrap();
     assert_eq!(batch.entries, [entry(3, 2)]);
     raft.on_durable(number);
-    let said = said(&mut raft);
-    let said: Vec<_> = said.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
+    let output = drain_messages(&mut raft);
+    let output: Vec<_> = output.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
     let accepted =
         |matched| Body::AppendReply(AppendOutcome::Accepted { matched: Index(matched), full: false });
     assert_eq!(
-        said,
+        output,
         [(2, &accepted(1)), (3, &accepted(2))],
         "the acknowledgement of the remaining entry is kept"
     );
@@ -231,16 +231,16 @@ fn entries_truncated_before_their_write_are_not_acknowledged() {
 #[test]
 fn entries_dropped_by_a_snapshot_before_their_write_are_not_acknowledged() {
     let mut raft = follower_of_two(&[1], 1000);
-    let entries = (2..=4).map(|index| filled(index, 2, 10)).collect();
+    let entries = (2..=4).map(|index| entry_of_size(index, 2, 10)).collect();
     let prev = Position::new(1, 1);
     from_leader(&mut raft, 2, Body::Append(Append { number: 1, prev, commit: Index(0), entries }));
     let snapshot = SnapshotId { position: Position::new(3, 3), length: 1, digest: [0; 32] };
     let configuration = Arc::new(Configuration::first(&[NodeId(1), NodeId(2)].into()));
     from_leader(&mut raft, 3, Body::InstallSnapshot { snapshot, configuration });
-    let said = said(&mut raft);
-    let said: Vec<_> = said.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
+    let output = drain_messages(&mut raft);
+    let output: Vec<_> = output.iter().map(|sent| (sent.message.term.0, &sent.message.body)).collect();
     let accepted = Body::AppendReply(AppendOutcome::Accepted { matched: Index(3), full: false });
-    assert_eq!(said, [(3, &accepted)], "entry 4 was never on this disk");
+    assert_eq!(output, [(3, &accepted)], "entry 4 was never on this disk");
 }
 
 #[test]
@@ -260,7 +260,7 @@ fn an_append_is_ignored_while_a_snapshot_resets_the_log() {
     assert_eq!(batch.snapshot, Some(SnapshotMark { snapshot, reset: true }));
     assert_eq!(batch.entries, []);
     raft.on_durable(number);
-    assert_eq!(said(&mut raft).len(), 1, "the ignored append is not acknowledged");
+    assert_eq!(drain_messages(&mut raft).len(), 1, "the ignored append is not acknowledged");
     // The resent append is accepted.
     from_leader(&mut raft, 2, append);
     assert_eq!(indexes(&raft.ready(&mut NoStore).unwrap().batch.unwrap().1.entries), [10]);
@@ -317,7 +317,7 @@ fn an_append_with_an_oversized_entry_is_dropped() {
             number: 1,
             prev: Position::new(1, 1),
             commit: Index(0),
-            entries: vec![filled(2, 2, size)],
+            entries: vec![entry_of_size(2, 2, size)],
         })
     };
     from_leader(&mut raft, 2, append(max + 1));

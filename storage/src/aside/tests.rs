@@ -55,8 +55,8 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
     fs.record_states();
     set_aside(&fs, dir).unwrap();
     let mut outcomes = [0; 2];
-    for (call, photo) in fs.take_recorded_states() {
-        for after in photo.cuts(64, call).chain([photo.kill()]) {
+    for (call, disk_state) in fs.take_recorded_states() {
+        for after in disk_state.cuts(64, call).chain([disk_state.kill()]) {
             match open(&after, dir) {
                 Ok(_) => {
                     outcomes[0] += 1;

@@ -61,7 +61,7 @@ impl UnsyncedItems {
 
     /// Outcome `number` of [`UnsyncedItems::outcomes`]: 0 loses everything, the last keeps everything.
     pub(super) fn outcome(&self, disk: &Disk, mut number: u64) -> Disk {
-        self.decide(disk, |choices| {
+        self.apply_choices(disk, |choices| {
             let choice = number % choices;
             number /= choices;
             (choice, SECTOR)
@@ -70,15 +70,15 @@ impl UnsyncedItems {
 
     pub(super) fn cut(&self, disk: &Disk, cut: Cut) -> Disk {
         match cut {
-            Cut::LoseAll => self.decide(disk, |_| (0, SECTOR)),
-            Cut::KeepAll => self.decide(disk, |choices| (choices - 1, SECTOR)),
+            Cut::LoseAll => self.apply_choices(disk, |_| (0, SECTOR)),
+            Cut::KeepAll => self.apply_choices(disk, |choices| (choices - 1, SECTOR)),
             Cut::Some(seed) => {
                 let mut random = Random::new(seed);
-                self.decide(disk, |choices| (random.below(choices), SECTOR))
+                self.apply_choices(disk, |choices| (random.below(choices), SECTOR))
             }
             Cut::Torn(seed) => {
                 let mut random = Random::new(seed);
-                self.decide(disk, |choices| {
+                self.apply_choices(disk, |choices| {
                     let whole = random.one_in(2);
                     let bytes = if whole { SECTOR } else { random.below(SECTOR as u64) as usize };
                     (random.below(choices), bytes)
@@ -88,7 +88,7 @@ impl UnsyncedItems {
     }
 
     /// `choose` gets the number of choices and gives one, and how many bytes of a sector got through.
-    fn decide(&self, disk: &Disk, mut choose: impl FnMut(u64) -> (u64, usize)) -> Disk {
+    fn apply_choices(&self, disk: &Disk, mut choose: impl FnMut(u64) -> (u64, usize)) -> Disk {
         let mut after = disk.clone();
         for (item, choices) in &self.0 {
             let (choice, bytes) = choose(*choices);

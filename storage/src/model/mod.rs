@@ -408,7 +408,7 @@ impl State {
     }
 
     /// How much of a file may be written at `offset` before the quota is met.
-    fn room(&self, inode: InodeId, offset: u64) -> u64 {
+    fn room_under_quota(&self, inode: InodeId, offset: u64) -> u64 {
         let Some(quota) = self.quota else { return u64::MAX };
         let length = self.disk.inodes.get(&inode).map_or(0, |inode| inode.cached.len() as u64);
         (length + quota.saturating_sub(self.disk.used())).saturating_sub(offset)
@@ -422,7 +422,7 @@ impl State {
         effect: Option<Effect>,
     ) -> io::Result<usize> {
         let part = |length: usize, random: &mut Random| random.below(length as u64) as usize;
-        let room = self.room(inode, offset).min(bytes.len() as u64) as usize;
+        let room = self.room_under_quota(inode, offset).min(bytes.len() as u64) as usize;
         self.quota_hit |= room < bytes.len();
         let (length, error) = match effect {
             Some(effect @ (Effect::Eio | Effect::Enospc)) => {

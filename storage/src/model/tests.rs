@@ -9,25 +9,25 @@ use crate::fs::{Claim, File, Fs, LockError, read_exact_at, write_all_at};
 
 const DIR: &str = "/data";
 
-fn at(name: &str) -> PathBuf {
+fn path_of(name: &str) -> PathBuf {
     Path::new(DIR).join(name)
 }
 
 /// A disk with one durable file `a` of `length` bytes of 1.
 fn disk(length: usize) -> ModelFs {
     let fs = ModelFs::new(1);
-    fs.put(&at("a"), vec![1; length]);
+    fs.put(&path_of("a"), vec![1; length]);
     fs
 }
 
 fn write(fs: &ModelFs, bytes: &[u8], offset: u64) -> ModelFile {
-    let file = fs.open(&at("a"), true).unwrap();
+    let file = fs.open(&path_of("a"), true).unwrap();
     write_all_at(&file, bytes, offset).unwrap();
     file
 }
 
 fn first_bytes(fs: &ModelFs) -> Vec<u8> {
-    fs.peek(&at("a")).unwrap().chunks(SECTOR).map(|sector| sector[0]).collect()
+    fs.peek(&path_of("a")).unwrap().chunks(SECTOR).map(|sector| sector[0]).collect()
 }
 
 #[test]
@@ -68,7 +68,7 @@ fn the_disk_fingerprint_changes_when_a_hashed_page_is_rewritten() {
 fn synced_bytes_survive_a_power_cut() {
     let fs = disk(SECTOR);
     let file = write(&fs, &[2; SECTOR], 0);
-    assert_eq!(fs.unsynced(|path| path == at("a")), [[2; SECTOR]]);
+    assert_eq!(fs.unsynced(|path| path == path_of("a")), [[2; SECTOR]]);
     file.sync_data().unwrap();
     assert_eq!((fs.unsynced(|_| true).len(), fs.outcomes()), (0, 1));
     assert_eq!(first_bytes(&fs.cut(Cut::LoseAll)), [2]);
@@ -97,7 +97,7 @@ fn a_sector_is_torn_only_by_a_tearing_power_cut() {
     let fs = disk(SECTOR);
     write(&fs, &[2; SECTOR], 0);
     let torn = |cut| {
-        let bytes = fs.cut(cut).peek(&at("a")).unwrap();
+        let bytes = fs.cut(cut).peek(&path_of("a")).unwrap();
         bytes.contains(&1) && bytes.contains(&2)
     };
     assert!((0..50).any(|seed| torn(Cut::Torn(seed))));
@@ -112,14 +112,14 @@ fn renames_and_unlinks_are_durable_only_after_a_directory_sync() {
     let temp = fs.temp(dir).unwrap();
     write_all_at(&temp, b"x", 0).unwrap();
     temp.sync_data().unwrap();
-    fs.persist(temp, &at("b")).unwrap();
-    assert_eq!(fs.files(), [at("b")]);
+    fs.persist(temp, &path_of("b")).unwrap();
+    assert_eq!(fs.files(), [path_of("b")]);
     let found: BTreeSet<Vec<PathBuf>> = fs.cuts(100, 0).map(|after| after.files()).collect();
-    assert!(found.contains(&vec![]) && found.contains(&vec![at("b")]), "{found:?}");
+    assert!(found.contains(&vec![]) && found.contains(&vec![path_of("b")]), "{found:?}");
     fs.sync_dir(dir).unwrap();
-    assert_eq!(fs.cut(Cut::LoseAll).files(), [at("b")]);
-    fs.remove(&at("b")).unwrap();
-    assert_eq!(fs.cut(Cut::LoseAll).files(), [at("b")]);
+    assert_eq!(fs.cut(Cut::LoseAll).files(), [path_of("b")]);
+    fs.remove(&path_of("b")).unwrap();
+    assert_eq!(fs.cut(Cut::LoseAll).files(), [path_of("b")]);
     fs.sync_dir(dir).unwrap();
     assert!(fs.cut(Cut::LoseAll).files().is_empty());
 }
@@ -127,9 +127,9 @@ fn renames_and_unlinks_are_durable_only_after_a_directory_sync() {
 #[test]
 fn unsynced_unlinks_survive_a_power_cut_independently() {
     let fs = disk(1);
-    fs.put(&at("b"), vec![1]);
-    fs.remove(&at("a")).unwrap();
-    fs.remove(&at("b")).unwrap();
+    fs.put(&path_of("b"), vec![1]);
+    fs.remove(&path_of("a")).unwrap();
+    fs.remove(&path_of("b")).unwrap();
     let found: BTreeSet<usize> = fs.cuts(100, 0).map(|after| after.files().len()).collect();
     assert_eq!((fs.outcomes(), found), (4, [0, 1, 2].into()));
 }
@@ -140,7 +140,7 @@ fn a_power_cut_after_a_rename_leaves_the_old_or_the_new_file() {
     let temp = fs.temp(Path::new(DIR)).unwrap();
     write_all_at(&temp, &[2], 0).unwrap();
     temp.sync_data().unwrap();
-    fs.persist(temp, &at("a")).unwrap();
+    fs.persist(temp, &path_of("a")).unwrap();
     let found: BTreeSet<Vec<u8>> = fs.cuts(100, 0).map(|after| first_bytes(&after)).collect();
     assert_eq!(found, [vec![1], vec![2]].into());
 }
@@ -193,18 +193,18 @@ fn an_injected_sync_error_may_still_have_persisted_all_bytes() {
 #[test]
 fn a_later_directory_sync_does_not_repair_a_failed_directory_sync() {
     let fs = disk(1);
-    fs.remove(&at("a")).unwrap();
+    fs.remove(&path_of("a")).unwrap();
     fs.fail_nth(0, Effect::SyncDropped);
     assert!(fs.sync_dir(Path::new(DIR)).is_err());
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert!(fs.files().is_empty());
-    assert_eq!(fs.cut(Cut::KeepAll).files(), [at("a")]);
+    assert_eq!(fs.cut(Cut::KeepAll).files(), [path_of("a")]);
 }
 
 #[test]
 fn an_injected_fault_fails_only_the_chosen_call_unless_it_is_lasting() {
     let fs = disk(8);
-    let file = fs.open(&at("a"), true).unwrap();
+    let file = fs.open(&path_of("a"), true).unwrap();
     fs.fail_nth(1, Effect::Eio);
     let mut buf = [0; 1];
     assert!(file.read_at(&mut buf, 0).is_ok());
@@ -221,7 +221,7 @@ fn an_injected_fault_fails_only_the_chosen_call_unless_it_is_lasting() {
 #[test]
 fn write_all_at_and_read_exact_at_complete_short_calls() {
     let fs = disk(0);
-    let file = fs.open(&at("a"), true).unwrap();
+    let file = fs.open(&path_of("a"), true).unwrap();
     fs.fail_nth(0, Effect::Short);
     assert!(file.write_at(&[7; 100], 0).unwrap() < 100);
     fs.fail_nth(0, Effect::Short);
@@ -237,7 +237,7 @@ fn write_all_at_and_read_exact_at_complete_short_calls() {
 fn a_write_beyond_the_quota_is_short_and_the_next_write_fails() {
     let fs = disk(0);
     fs.set_quota(Some(10));
-    let file = fs.open(&at("a"), true).unwrap();
+    let file = fs.open(&path_of("a"), true).unwrap();
     assert_eq!(file.write_at(&[1; 20], 0).unwrap(), 10);
     assert_eq!(file.write_at(&[1; 20], 10).unwrap_err().kind(), ErrorKind::StorageFull);
     assert_eq!(file.write_at(&[2; 10], 0).unwrap(), 10);
@@ -250,7 +250,7 @@ fn a_lock_is_held_until_dropped_or_killed() {
     let lock = |fs: &ModelFs| fs.claim(Path::new(DIR), Claim::Write);
     let held = lock(&fs).unwrap();
     // The lock holds even if its file is deleted.
-    fs.remove(&at("LOCK")).unwrap();
+    fs.remove(&path_of("LOCK")).unwrap();
     assert!(matches!(lock(&fs), Err(LockError::Held { pid: Some(_) })));
     assert!(lock(&fs.kill()).is_ok());
     drop(held);
@@ -263,7 +263,7 @@ fn a_killed_process_leaves_its_temporary_files() {
     let temp = fs.temp(Path::new(DIR)).unwrap();
     let killed = fs.kill();
     drop(temp);
-    assert_eq!(fs.files(), [at("a")]);
+    assert_eq!(fs.files(), [path_of("a")]);
     assert_eq!(killed.files().len(), 2);
     let again = killed.temp(Path::new(DIR)).unwrap();
     assert_eq!(killed.files().len(), 3);
@@ -276,7 +276,7 @@ fn recorded_states_show_the_disk_after_each_changing_call() {
     fs.record_states();
     write(&fs, &[2; SECTOR], 0).sync_data().unwrap();
     let states = fs.take_recorded_states();
-    let seen: Vec<_> = states.iter().map(|(call, photo)| (*call, photo.outcomes())).collect();
+    let seen: Vec<_> = states.iter().map(|(call, disk_state)| (*call, disk_state.outcomes())).collect();
     assert_eq!(seen, [(0, 1), (2, 2), (3, 1)]);
     assert_eq!(first_bytes(&states[0].1), [1]);
 }
@@ -284,10 +284,10 @@ fn recorded_states_show_the_disk_after_each_changing_call() {
 #[test]
 fn bad_sectors_and_flipped_bits_persist_through_a_power_cut() {
     let fs = disk(2 * SECTOR);
-    assert!(fs.flip(&at("a"), 600, 1) && !fs.flip(&at("a"), 5000, 1));
-    fs.make_unreadable(&at("a"), 0);
+    assert!(fs.flip(&path_of("a"), 600, 1) && !fs.flip(&path_of("a"), 5000, 1));
+    fs.make_unreadable(&path_of("a"), 0);
     let after = fs.cut(Cut::LoseAll);
-    let file = after.open(&at("a"), false).unwrap();
+    let file = after.open(&path_of("a"), false).unwrap();
     assert!(file.read_at(&mut [0; 1], 511).is_err());
     let mut byte = [0];
     read_exact_at(&file, &mut byte, 600).unwrap();
@@ -339,7 +339,7 @@ fn sectors_lost_by_a_lying_sync_stay_readable_until_the_cache_is_dropped() {
 fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
     let strayed = |seed| {
         let fs = disk(8 * SECTOR);
-        fs.put(&at("b"), vec![9; 4 * SECTOR]);
+        fs.put(&path_of("b"), vec![9; 4 * SECTOR]);
         fs.fail(Fault {
             on: Some(Op::SyncData),
             after: 0,
@@ -348,7 +348,7 @@ fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
         });
         write(&fs, &[2; SECTOR], 3 * SECTOR as u64).sync_data().unwrap();
         let after = fs.cut(Cut::LoseAll);
-        (first_bytes(&after), after.peek(&at("b")).unwrap().chunks(SECTOR).any(|sector| sector[0] == 2))
+        (first_bytes(&after), after.peek(&path_of("b")).unwrap().chunks(SECTOR).any(|sector| sector[0] == 2))
     };
     for seed in 0..40 {
         let (a, in_b) = strayed(seed);
@@ -362,8 +362,8 @@ fn a_misdirected_write_lands_elsewhere_and_leaves_its_target_unchanged() {
 #[test]
 fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
     let fs = disk(2 * SECTOR);
-    assert!(fs.rot(&at("a"), SECTOR, 1));
-    assert!(!fs.rot(&at("a"), 2 * SECTOR, 1));
+    assert!(fs.rot(&path_of("a"), SECTOR, 1));
+    assert!(!fs.rot(&path_of("a"), 2 * SECTOR, 1));
     assert_eq!(first_bytes(&fs), [1, 1]);
     assert_eq!(first_bytes(&fs.kill()), [1, 1]);
     assert_eq!(first_bytes(&fs.cut(Cut::KeepAll)), [1, 3]);
@@ -378,7 +378,7 @@ fn bit_rot_is_visible_only_after_the_page_cache_is_dropped() {
 fn an_injected_misread_corrupts_only_one_memory_map() {
     let fs = disk(SECTOR);
     fs.fail(Fault { on: Some(Op::Map), after: 0, effect: Effect::Misread(7), lasting: false });
-    let file = fs.open(&at("a"), false).unwrap();
+    let file = fs.open(&path_of("a"), false).unwrap();
     let map = || file.map().unwrap();
     let (first, second) = (map(), map());
     assert_eq!(first.iter().zip(&second).filter(|(a, b)| a != b).count(), 1);
@@ -390,7 +390,7 @@ fn an_unlinked_file_stays_readable_until_its_last_handle_is_closed() {
     let fs = disk(SECTOR);
     let files = || fs.state().disk.inodes.len();
     let file = write(&fs, &[2; SECTOR], 0);
-    fs.remove(&at("a")).unwrap();
+    fs.remove(&path_of("a")).unwrap();
     assert_eq!((fs.used(), files()), (0, 1), "a crash may still find it");
     fs.sync_dir(Path::new(DIR)).unwrap();
     assert_eq!(files(), 1);

@@ -29,9 +29,9 @@ pub(super) fn path(path: &Path) -> io::Result<Option<Kind>> {
         found => found.map_err(|error| owner::explain(rustix::fs::CWD, path, error))?,
     };
     Ok(Some(if found.is_dir() {
-        directory(path)
+        identify_directory(path)
     } else if found.is_file() {
-        file(path)?
+        identify_file(path)?
     } else {
         Kind::Stream
     }))
@@ -46,7 +46,7 @@ fn dangling_link(path: &Path) -> Option<Kind> {
         .map(Kind::DanglingLink)
 }
 
-fn file(path: &Path) -> io::Result<Kind> {
+fn identify_file(path: &Path) -> io::Result<Kind> {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
     Ok(match Kind::of_file(&BaseDir::CURRENT.open(path, false)?)? {
         Kind::Backup if snapshot::parse_file_name(name).is_some() && has_log(parent(path)) => Kind::Snapshot,
@@ -59,12 +59,12 @@ fn file(path: &Path) -> io::Result<Kind> {
     })
 }
 
-fn directory(dir: &Path) -> Kind {
+fn identify_directory(dir: &Path) -> Kind {
     let has = |name: &str| dir.join(name).exists();
     if has(node_file::NAME) || has(LOCK) {
         return Kind::DataDirectory;
     }
-    let names = names(dir);
+    let names = sorted_entry_names(dir);
     if names.iter().any(|name| crate::names::is_of_node(name)) {
         return Kind::DataDirectory;
     }
@@ -84,11 +84,11 @@ fn directory(dir: &Path) -> Kind {
 
 fn has_log(dir: &Path) -> bool {
     dir.join(node_file::NAME).is_file()
-        && names(dir).iter().any(|name| segment::parse_file_name(name).is_some())
+        && sorted_entry_names(dir).iter().any(|name| segment::parse_file_name(name).is_some())
 }
 
 /// The names of files and subdirectories, sorted.
-fn names(dir: &Path) -> Vec<String> {
+fn sorted_entry_names(dir: &Path) -> Vec<String> {
     let entries = fs::read_dir(dir).into_iter().flatten().take(ENTRIES_MAX).flatten();
     let mut names: Vec<String> = entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
     names.sort();

@@ -146,7 +146,7 @@ impl LockFile {
             }
             file => file?,
         };
-        let takes_pid = match content(&file) {
+        let takes_pid = match read_lock_content(&file) {
             Content::Padded(_) => true,
             Content::Plain(_) => base.open(&base::parent(path).join(node_file::NAME), false).is_ok(),
             Content::Blank | Content::Other => false,
@@ -182,7 +182,7 @@ impl LockWait<'_> {
                 return Err(LockError::Held { pid });
             }
             if hold == LocalHold::No && !std::mem::replace(&mut has_logged, true) {
-                let pid = holder(self.base, self.lock_file);
+                let pid = read_holder_pid(self.base, self.lock_file);
                 tracing::info!(dir = %self.named.display(), pid, "the directory is in use; waiting up to {left:.0?} for its holder to exit");
             }
             std::thread::sleep(POLL_INTERVAL.min(left));
@@ -197,7 +197,7 @@ impl LockWait<'_> {
             drop(LockedFile { file, pid: std::process::id() });
             return None;
         }
-        holder(self.base, self.lock_file).filter(|pid| *pid != std::process::id())
+        read_holder_pid(self.base, self.lock_file).filter(|pid| *pid != std::process::id())
     }
 
     /// Also writes the process id, for information only: on a full disk the lock holds without it.
@@ -216,7 +216,7 @@ impl LockWait<'_> {
 /// The process that last locked `dir` for writing, according to the lock file. It may have exited, or have another id in this PID
 /// namespace: use this only for diagnostics and tests.
 pub fn lock_holder(dir: &Path) -> Option<u32> {
-    holder(&BaseDir::CURRENT, &dir.join(LOCK))
+    read_holder_pid(&BaseDir::CURRENT, &dir.join(LOCK))
 }
 
 /// Whether a node of this process has `dir` open, and is not stopping.
@@ -225,14 +225,14 @@ pub fn stays_open_here(dir: &Path) -> bool {
     dir.metadata().is_ok_and(|inode| holders::local_hold(&inode) == LocalHold::Stays)
 }
 
-fn holder(base: &BaseDir, path: &Path) -> Option<u32> {
-    match content(&base.open(path, false).ok()?.0) {
+fn read_holder_pid(base: &BaseDir, path: &Path) -> Option<u32> {
+    match read_lock_content(&base.open(path, false).ok()?.0) {
         Content::Padded(pid) | Content::Plain(pid) => Some(pid),
         Content::Blank | Content::Other => None,
     }
 }
 
-fn content(file: &fs::File) -> Content {
+fn read_lock_content(file: &fs::File) -> Content {
     let mut bytes = [0; lock_file::LEN + 1];
     file.read_at(&mut bytes, 0).map_or(Content::Other, |read| Content::of(&bytes[..read]))
 }
@@ -243,7 +243,7 @@ mod tests {
     use crate::fs::Fs;
     use crate::os::{OsDir, OsFs};
 
-    fn at_once(dir: &Path) -> Result<OsLock, LockError> {
+    fn lock_without_waiting(dir: &Path) -> Result<OsLock, LockError> {
         directory(&BaseDir::CURRENT, dir, dir, LockRequest::new(Claim::Write, Some(Duration::ZERO)))
     }
 
@@ -253,7 +253,7 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let file = fs::File::create(temp.path().join(LOCK)).unwrap();
         let theirs = || flock(&file, FlockOperation::NonBlockingLockExclusive);
-        let held = at_once(temp.path()).unwrap();
+        let held = lock_without_waiting(temp.path()).unwrap();
         assert_eq!(theirs(), Err(Errno::WOULDBLOCK));
         drop(held);
         theirs().unwrap();
@@ -264,8 +264,8 @@ mod tests {
     #[test]
     fn a_lock_claim_waits_for_a_holder_that_is_exiting() {
         let temp = tempfile::tempdir().unwrap();
-        let held = at_once(temp.path()).unwrap();
-        assert!(matches!(at_once(temp.path()), Err(LockError::Held { .. })));
+        let held = lock_without_waiting(temp.path()).unwrap();
+        assert!(matches!(lock_without_waiting(temp.path()), Err(LockError::Held { .. })));
         std::thread::scope(|scope| {
             scope.spawn(move || {
                 std::thread::sleep(STOP_GRACE + 10 * POLL_INTERVAL);
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn the_wait_for_a_lock_ends_when_its_caller_cancels() {
         let temp = tempfile::tempdir().unwrap();
-        let _held = at_once(temp.path()).unwrap();
+        let _held = lock_without_waiting(temp.path()).unwrap();
         let dir = OsDir::new(temp.path()).lock_timeout(Duration::MAX);
         dir.stays_while(|| false);
         assert!(matches!(dir.claim(temp.path(), Claim::Write), Err(LockError::Held { .. })));
@@ -295,25 +295,25 @@ mod tests {
     #[test]
     fn a_forked_child_does_not_keep_the_lock() {
         let temp = tempfile::tempdir().unwrap();
-        let _child = forked(&at_once(temp.path()).unwrap());
-        at_once(temp.path()).unwrap();
+        let _child = forked(&lock_without_waiting(temp.path()).unwrap());
+        lock_without_waiting(temp.path()).unwrap();
     }
 
     #[test]
     fn a_forked_child_does_not_release_the_lock() {
         let temp = tempfile::tempdir().unwrap();
-        let parent = at_once(temp.path()).unwrap();
+        let parent = lock_without_waiting(temp.path()).unwrap();
         drop(forked(&parent));
-        assert!(matches!(at_once(temp.path()), Err(LockError::Held { .. })));
+        assert!(matches!(lock_without_waiting(temp.path()), Err(LockError::Held { .. })));
     }
 
     #[test]
     fn a_lock_holder_with_the_same_pid_in_another_container_is_not_taken_for_this_process() {
         let temp = tempfile::tempdir().unwrap();
-        drop(at_once(temp.path()).unwrap());
+        drop(lock_without_waiting(temp.path()).unwrap());
         let theirs = fs::File::open(temp.path()).unwrap();
         flock(&theirs, FlockOperation::LockExclusive).unwrap();
-        assert!(matches!(at_once(temp.path()), Err(LockError::Held { pid: None })));
+        assert!(matches!(lock_without_waiting(temp.path()), Err(LockError::Held { pid: None })));
     }
 
     #[test]
@@ -324,7 +324,7 @@ mod tests {
             if has_log {
                 fs::write(temp.path().join(node_file::NAME), "").unwrap();
             }
-            drop(at_once(temp.path()).unwrap());
+            drop(lock_without_waiting(temp.path()).unwrap());
             fs::read_to_string(temp.path().join(LOCK)).unwrap() != content
         };
         assert!(is_written(&lock_file::encode(0), false) && is_written("17\n", true));

@@ -99,9 +99,9 @@ garbage
     #[test]
     fn volatile_mounts_are_distinguished_from_durable_mounts() {
         let mounts: Vec<Mount<'_>> = MOUNTS.lines().filter_map(Mount::parse).collect();
-        let check = |id, words: Option<&str>| match (non_durability_reason(&mounts, id), words) {
-            (Some(why), Some(words)) => assert!(why.contains(words), "{id}: {why}"),
-            (why, words) => assert_eq!(why.as_deref(), words, "{id}"),
+        let check = |id, text: Option<&str>| match (non_durability_reason(&mounts, id), text) {
+            (Some(why), Some(text)) => assert!(why.contains(text), "{id}: {why}"),
+            (why, text) => assert_eq!(why.as_deref(), text, "{id}"),
         };
         check(26, Some("/dev/shm is in memory (tmpfs)"));
         check(28, None);

@@ -103,7 +103,7 @@ impl Content {
         Ok(())
     }
 
-    fn unchanged(&self) -> Option<&OsFile> {
+    fn file_if_unchanged(&self) -> Option<&OsFile> {
         self.below.as_ref().map(|(file, _)| file).filter(|_| self.pages.is_empty())
     }
 }
@@ -135,7 +135,7 @@ impl File for ShadowFile {
     /// A killed writer leaves bytes that are not durable, and a reader must not show what a power cut can take back.
     fn sync_data(&self) -> io::Result<()> {
         let content = lock(&self.0);
-        let Some(OsFile(file)) = content.unchanged() else { return Ok(()) };
+        let Some(OsFile(file)) = content.file_if_unchanged() else { return Ok(()) };
         sync::data(file)
             .or_else(|error| if sync::is_sync_needless(file, &error) { Ok(()) } else { Err(error) })
     }
@@ -145,7 +145,7 @@ impl File for ShadowFile {
     }
 
     fn mapped(self) -> io::Result<Arc<dyn Mapped>> {
-        let unchanged = lock(&self.0).unchanged().map(|OsFile(file)| file.try_clone());
+        let unchanged = lock(&self.0).file_if_unchanged().map(|OsFile(file)| file.try_clone());
         match unchanged {
             Some(file) => map::map(file?),
             None => Ok(Arc::new(self)),

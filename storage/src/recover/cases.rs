@@ -57,7 +57,7 @@ pub(super) enum TailRepair {
     Keep,
 }
 
-pub(super) fn step(found: Found, location: EndLocation, witness: Witness) -> Step {
+pub(super) fn decision_for(found: Found, location: EndLocation, witness: Witness) -> Step {
     match (found, location, witness) {
         // Bit rot, a zeroed sector or a misdirected write: later frames were built after these bytes were synced.
         (Found::Zero | Found::Bad, EndLocation::Start | EndLocation::Inside, Witness::ProvesSync) => {
@@ -100,8 +100,8 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenE
     } else {
         Witness::Unattested
     };
-    match step(found, location, witness) {
-        Step::Refuse => Err(OpenError::Damaged(damage(walked))),
+    match decision_for(found, location, witness) {
+        Step::Refuse => Err(OpenError::Damaged(damage_at_end(walked))),
         Step::End(ending) => {
             match (found, location, ending) {
                 (Found::Bad, EndLocation::Inside, _) => sometimes!("a log ended in the middle of a batch"),
@@ -119,7 +119,7 @@ pub(super) fn decide_tail_repair(walked: &WalkedLog) -> Result<TailRepair, OpenE
     }
 }
 
-fn damage(walked: &WalkedLog) -> Damage {
+fn damage_at_end(walked: &WalkedLog) -> Damage {
     let (what, entry) = match &walked.at_end {
         AtEnd::Zero => ("zeros instead of a frame".to_owned(), None),
         AtEnd::Bad { kind: None, what, .. } => ((*what).to_owned(), None),
@@ -147,12 +147,21 @@ mod tests {
     fn recovery_refuses_only_provably_synced_damage_and_appends_only_a_missing_witness() {
         for found in [Found::Zero, Found::Bad] {
             for location in [EndLocation::Start, EndLocation::Inside] {
-                assert_eq!(step(found, location, Witness::ProvesSync), Step::Refuse);
-                assert_eq!(step(found, location, Witness::Begun), Step::Refuse);
+                assert_eq!(decision_for(found, location, Witness::ProvesSync), Step::Refuse);
+                assert_eq!(decision_for(found, location, Witness::Begun), Step::Refuse);
             }
-            assert_eq!(step(found, EndLocation::Start, Witness::Unattested), Step::End(TailRepair::Open));
-            assert_eq!(step(found, EndLocation::Inside, Witness::Unattested), Step::End(TailRepair::Attest));
-            assert_eq!(step(found, EndLocation::Inside, Witness::Attested), Step::End(TailRepair::Keep));
+            assert_eq!(
+                decision_for(found, EndLocation::Start, Witness::Unattested),
+                Step::End(TailRepair::Open)
+            );
+            assert_eq!(
+                decision_for(found, EndLocation::Inside, Witness::Unattested),
+                Step::End(TailRepair::Attest)
+            );
+            assert_eq!(
+                decision_for(found, EndLocation::Inside, Witness::Attested),
+                Step::End(TailRepair::Keep)
+            );
         }
     }
 }

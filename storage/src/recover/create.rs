@@ -44,7 +44,7 @@ pub(super) fn create_if_absent<F: Fs>(
     let header = Header { disk, id: SegmentId::FIRST, salt, capacity: options.segment_bytes };
     let mut frame = Vec::new();
     record::encode(&Record::Open(FIRST), Lsn(0), &ChecksumSeed::new(&header), HEADER_LEN, &mut frame);
-    segment::make(fs, dir, &header, &frame, &ChoreProgress::default())?;
+    segment::create_segment(fs, dir, &header, &frame, &ChoreProgress::default())?;
     node_file::write(fs, dir, &NodeFile::new(disk, identity))?;
     Ok(true)
 }

@@ -53,7 +53,7 @@ pub(crate) enum Next {
 
 impl Replay {
     /// A replay that collects the entries whose payload begins with `keep`.
-    pub(crate) fn keeping(keep: Option<u8>) -> Self {
+    pub(crate) fn collecting(keep: Option<u8>) -> Self {
         Self { keep, ..Self::default() }
     }
 
@@ -218,14 +218,14 @@ impl Replay {
     /// Checks, after the last frame, that every entry above the snapshot was replayed.
     pub(crate) fn check_complete(&self) -> Result<(), String> {
         let (base, last) = (self.state.base().index, self.state.last.index);
-        match last.0.checked_sub(base.0) == Some(self.live().len() as u64) {
+        match last.0.checked_sub(base.0) == Some(self.live_entries().len() as u64) {
             true => Ok(()),
             false => Err(format!("of the entries above {base} up to {last} some are missing")),
         }
     }
 
     /// The entries above the snapshot.
-    pub(crate) fn live(&self) -> &[EntryMeta] {
+    pub(crate) fn live_entries(&self) -> &[EntryMeta] {
         let skip = self.state.base().index.next().0.saturating_sub(self.first.0) as usize;
         self.metas.get(skip..).unwrap_or_default()
     }

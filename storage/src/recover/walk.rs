@@ -83,11 +83,11 @@ impl LoadedSegment {
 
 /// Walks the log, and keeps the entries whose payload begins with `keep`. Changes nothing.
 pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<WalkedLog, OpenError> {
-    let newest = newest(survey)?;
+    let newest = newest_opened_segment(survey)?;
     let newest_loaded = load(fs, survey, newest)?;
-    let start = start(fs, survey, &newest_loaded)?;
+    let start = first_segment_to_replay(fs, survey, &newest_loaded)?;
     let mut cached = Some(newest_loaded);
-    let mut replay = Replay::keeping(keep);
+    let mut replay = Replay::collecting(keep);
     let mut before_tail = None;
     let mut id = start;
     let (tail, offset, at_end) = loop {
@@ -112,7 +112,7 @@ pub(crate) fn walk<F: Fs>(fs: &F, survey: &Survey, keep: Option<u8>) -> Result<W
 }
 
 /// The highest segment that has a valid OPEN, which is where the log ends if nothing is damaged.
-fn newest(survey: &Survey) -> Result<SegmentId, OpenError> {
+fn newest_opened_segment(survey: &Survey) -> Result<SegmentId, OpenError> {
     let newest = survey.segments.iter().rev().find(|(_, segment)| segment.open.is_some());
     let none = || {
         let path = survey.segments.first_key_value().map_or_else(
@@ -140,7 +140,11 @@ fn snapshot_index(survey: &Survey, newest: &LoadedSegment) -> (Index, u64) {
 }
 
 /// Where replay starts: the newest segment for which the snapshot covers all earlier entries.
-fn start<F: Fs>(fs: &F, survey: &Survey, newest: &LoadedSegment) -> Result<SegmentId, OpenError> {
+fn first_segment_to_replay<F: Fs>(
+    fs: &F,
+    survey: &Survey,
+    newest: &LoadedSegment,
+) -> Result<SegmentId, OpenError> {
     let (base, end) = snapshot_index(survey, newest);
     let whole = |open: crate::record::Open| open.last.index <= base;
     let begins =

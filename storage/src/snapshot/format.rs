@@ -325,8 +325,8 @@ mod tests {
         let sound = header();
         assert_eq!(decode_header(&sound).unwrap().0.membership.voters.len(), 3);
         let of = |at: usize, value: &[u8]| decode_header(&resealed(header(), at, value)).unwrap_err();
-        let damaged = |at: usize, value: &[u8], words: &str| match of(at, value) {
-            FormatError::Damaged(what) => assert!(what.contains(words), "{what}"),
+        let damaged = |at: usize, value: &[u8], text: &str| match of(at, value) {
+            FormatError::Damaged(what) => assert!(what.contains(text), "{what}"),
             FormatError::Unsupported(what) => panic!("{what}"),
         };
         let unsupported =
@@ -354,8 +354,8 @@ mod tests {
         assert!(found.membership.voters.is_empty() && found.position == Position::new(7, 2));
         assert_eq!(&roster[..], b"roster");
         let damaged =
-            |at: usize, value: &[u8], words: &str| match decode_header(&resealed(sound.clone(), at, value)) {
-                Err(FormatError::Damaged(what)) => assert!(what.contains(words), "{what}"),
+            |at: usize, value: &[u8], text: &str| match decode_header(&resealed(sound.clone(), at, value)) {
+                Err(FormatError::Damaged(what)) => assert!(what.contains(text), "{what}"),
                 other => panic!("{other:?}"),
             };
         damaged(8, &1u32.to_le_bytes(), "does not fit its voters");

@@ -351,7 +351,8 @@ impl Verifier {
                 "the file is cut short, too short for a header and a trailer",
             ));
         };
-        let trailer = decode_trailer(self.read(file, end, TRAILER)?).map_err(|fault| self.fault(end, fault));
+        let trailer =
+            decode_trailer(self.read(file, end, TRAILER)?).map_err(|fault| self.format_error(end, fault));
         let (trailer, (header, roster, header_len)) = match (trailer, self.header(file, end)) {
             // A later format may end in any way.
             (_, Err(later @ SnapshotError::Unsupported { .. })) => return Err(later),
@@ -378,12 +379,12 @@ impl Verifier {
     /// The header, its roster, and its length; `end` is where the trailer begins.
     fn header(&mut self, file: &impl File, end: u64) -> Result<(Header, Bytes, u64), SnapshotError> {
         let claimed = format::header_len(self.read(file, 0, HEADER_MIN)?);
-        let length = claimed.map_err(|fault| self.fault(0, fault))?;
+        let length = claimed.map_err(|fault| self.format_error(0, fault))?;
         if length as u64 > end {
-            return Err(self.fault(0, FormatError::Damaged("the header does not fit the file")));
+            return Err(self.format_error(0, FormatError::Damaged("the header does not fit the file")));
         }
         let decoded = decode_header(self.read(file, 0, length)?);
-        let (header, roster) = decoded.map_err(|fault| self.fault(0, fault))?;
+        let (header, roster) = decoded.map_err(|fault| self.format_error(0, fault))?;
         if self.digest.count() == 0 {
             self.digest.update(self.buffer.get(..length).unwrap_or_default());
         }
@@ -401,7 +402,7 @@ impl Verifier {
         Ok(content)
     }
 
-    fn fault(&self, offset: u64, fault: FormatError) -> SnapshotError {
+    fn format_error(&self, offset: u64, fault: FormatError) -> SnapshotError {
         match fault {
             FormatError::Damaged(what) => SnapshotError::damaged(&self.path, offset, what),
             FormatError::Unsupported(what) => {

@@ -376,8 +376,8 @@ fn a_snapshot_under_its_final_name_is_complete_after_any_crash() {
     fs.record_states();
     let id = write(&fs, &pattern(1500)).unwrap();
     let done = fs.calls();
-    for (call, photo) in fs.take_recorded_states() {
-        for after in photo.cuts(256, call).chain([photo.kill()]) {
+    for (call, disk_state) in fs.take_recorded_states() {
+        for after in disk_state.cuts(256, call).chain([disk_state.kill()]) {
             match verify(&after, Path::new(DIR), &id) {
                 Ok(_) => {}
                 Err(SnapshotError::Missing { .. }) => assert!(call < done, "the published file is missing"),

@@ -93,7 +93,7 @@ impl<F: Fs> Writer<F> {
     /// # Errors
     /// [`SnapshotError::NoSpace`] leaves nothing behind. After [`SnapshotError::Io`] the file may or may not exist.
     pub fn publish(mut self) -> Result<SnapshotId, SnapshotError> {
-        let id = self.end()?;
+        let id = self.write_trailer()?;
         self.output.publish(id)
     }
 
@@ -103,11 +103,11 @@ impl<F: Fs> Writer<F> {
     /// As [`Writer::write`], and [`Reader::of_file`](super::Reader::of_file).
     #[doc(hidden)]
     pub fn into_reader(mut self) -> Result<super::Reader, SnapshotError> {
-        self.end()?;
+        self.write_trailer()?;
         super::Reader::of_file(self.output.temp, &self.output.path)
     }
 
-    fn end(&mut self) -> Result<SnapshotId, SnapshotError> {
+    fn write_trailer(&mut self) -> Result<SnapshotId, SnapshotError> {
         self.output.check_usable()?;
         self.end_chunk()?;
         let length = self.output.offset + TRAILER as u64;

@@ -99,13 +99,13 @@ impl Cursor {
     pub fn key(&self) -> Option<&[u8]> {
         match self.state {
             State::AtRecord => Some(&self.data.bytes[self.key.clone()]),
-            State::Unread => self.ends().map(|(first, _)| first),
+            State::Unread => self.first_and_last_key().map(|(first, _)| first),
             State::Ended => None,
         }
     }
 
     /// The first and the last key in this direction.
-    fn ends(&self) -> Option<(&[u8], &[u8])> {
+    fn first_and_last_key(&self) -> Option<(&[u8], &[u8])> {
         let (lowest, highest) = self.table.key_range(self.part)?;
         Some(if self.direction == Direction::Ascending { (lowest, highest) } else { (highest, lowest) })
     }
@@ -169,7 +169,7 @@ impl Cursor {
         if self.key().is_none_or(|current| self.direction.order(current, key).is_ge()) {
             return Ok(());
         }
-        if self.ends().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
+        if self.first_and_last_key().is_some_and(|(_, last)| self.direction.order(last, key).is_lt()) {
             self.state = State::Ended;
             return Ok(());
         }
@@ -220,7 +220,7 @@ impl Cursor {
         self.path.clear();
         self.descend(self.table.root(self.part).clone(), None)?;
         self.move_to_entry(self.first_entry_of(&self.data))?;
-        match self.key() == self.ends().map(|(first, _)| first) {
+        match self.key() == self.first_and_last_key().map(|(first, _)| first) {
             true => Ok(()),
             false => Err(self.table.damaged(self.data.offset, "the footer names another key")),
         }

@@ -36,11 +36,11 @@ struct Stripe {
 impl LookupCounters {
     #[inline]
     pub(super) fn hit(&self, kind: Kind) {
-        self.own().hits[kind as usize].fetch_add(1, Ordering::Relaxed);
+        self.own_stripe().hits[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn miss(&self, kind: Kind) {
-        self.own().misses[kind as usize].fetch_add(1, Ordering::Relaxed);
+        self.own_stripe().misses[kind as usize].fetch_add(1, Ordering::Relaxed);
     }
 
     pub(super) fn sum(&self) -> Lookups {
@@ -56,7 +56,7 @@ impl LookupCounters {
     }
 
     #[inline]
-    fn own(&self) -> &Stripe {
+    fn own_stripe(&self) -> &Stripe {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
         thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
         &self.0[STRIPE.try_with(|stripe| *stripe).unwrap_or(0)]

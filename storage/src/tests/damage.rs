@@ -4,17 +4,17 @@ use super::*;
 use crate::Damage;
 
 /// An idle log of four segments and a snapshot, all acknowledged. Also returns its entries.
-fn sound() -> (ModelFs, Vec<Entry>) {
+fn intact_log() -> (ModelFs, Vec<Entry>) {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, Some(1));
     log.entries(60, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(20, 1, false);
     log.truncate(55, 1);
     log.hard_state(2, None);
     log.entries(65, 2, 60);
-    log.settle();
+    log.sync_all();
     log.wal.idle().unwrap();
     drop(log);
     let log = open_model(&fs).unwrap();
@@ -25,7 +25,7 @@ fn sound() -> (ModelFs, Vec<Entry>) {
     (fs, all)
 }
 
-fn refusal(fs: &ModelFs) -> Damage {
+fn damage_on_open(fs: &ModelFs) -> Damage {
     let offline = crate::verify(fs.kill(), Path::new(DIR), |_| {}).map(|summary| summary.last);
     match open_model(fs).map(|log| log.recovered.last) {
         Err(OpenError::Damaged(damage)) => {
@@ -40,7 +40,7 @@ fn refusal(fs: &ModelFs) -> Damage {
 
 #[test]
 fn a_flipped_bit_in_the_log_is_reported_at_its_frame_or_is_harmless() {
-    let (fs, expected) = sound();
+    let (fs, expected) = intact_log();
     let all_frames = frames(&fs);
     let end_of = |id| all_frames.iter().rev().find(|frame| frame.0 == id).map_or(4096, |frame| frame.1);
     let end = all_frames.last().copied().unwrap();
@@ -79,16 +79,16 @@ fn a_flipped_bit_in_the_log_is_reported_at_its_frame_or_is_harmless() {
 
 #[test]
 fn the_damage_report_for_a_corrupt_payload_names_its_entry() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let bytes = fs.peek(&segment(2)).unwrap();
     let at = bytes.windows(5).position(|window| window == b"40@1 ").unwrap();
     fs.flip(&segment(2), at, 0);
-    let damage = refusal(&fs);
+    let damage = damage_on_open(&fs);
     assert_eq!(damage.path, segment(2));
     assert_eq!(damage.offset, at as u64 - 40);
     assert_eq!(damage.entry, Some(Position::new(40, 1)));
     let before = fs.peek(&segment(2)).unwrap();
-    let _ = refusal(&fs);
+    let _ = damage_on_open(&fs);
     assert_eq!(fs.peek(&segment(2)).unwrap(), before, "the damaged file is unchanged");
 }
 
@@ -98,17 +98,17 @@ fn damage_in_the_last_acknowledged_batch_is_not_taken_for_a_torn_tail() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(1, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     let bytes = fs.peek(&segment(1)).unwrap();
     let at = bytes.windows(4).position(|window| window == b"1@1 ").unwrap();
     fs.flip(&segment(1), at, 0);
-    assert_eq!(refusal(&fs).entry, Some(Position::new(1, 1)));
+    assert_eq!(damage_on_open(&fs).entry, Some(Position::new(1, 1)));
 }
 
 #[test]
 fn a_segment_truncated_to_any_length_is_reported_as_damage() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     for id in segments(&fs) {
         for len in (0..8192).step_by(37).chain([4095, 4096, 4097, 8184, 8191]) {
             let fs = fs.kill();
@@ -116,7 +116,7 @@ fn a_segment_truncated_to_any_length_is_reported_as_damage() {
                 bytes.truncate(len);
                 true
             });
-            let damage = refusal(&fs);
+            let damage = damage_on_open(&fs);
             assert_eq!(damage.path, segment(id), "length {len}");
             assert!(damage.offset <= len as u64, "{damage}");
         }
@@ -125,17 +125,17 @@ fn a_segment_truncated_to_any_length_is_reported_as_damage() {
 
 #[test]
 fn an_extended_segment_file_is_reported_as_damage() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     fs.damage(&segment(2), |bytes| {
         bytes.push(0);
         true
     });
-    assert_eq!(refusal(&fs).path, segment(2));
+    assert_eq!(damage_on_open(&fs).path, segment(2));
 }
 
 #[test]
 fn a_missing_segment_is_reported_as_damage_unless_it_was_a_spare() {
-    let (fs, expected) = sound();
+    let (fs, expected) = intact_log();
     let all = segments(&fs);
     let begun = frames(&fs).last().unwrap().0;
     for id in all {
@@ -146,7 +146,7 @@ fn a_missing_segment_is_reported_as_damage_unless_it_was_a_spare() {
             assert_eq!(open_model(&fs).unwrap().all(), expected);
             continue;
         }
-        let damage = refusal(&fs);
+        let damage = damage_on_open(&fs);
         // A missing oldest segment shows only because its successor needs it.
         assert_eq!(damage.path, segment(id), "{damage}");
     }
@@ -163,14 +163,14 @@ fn damage_before_the_snapshot_record_is_reported_in_its_segment_and_not_as_missi
     log.hard_state(1, Some(1));
     while log.wal.stats().rotations < 2 {
         log.entries(1, 1, 60);
-        log.settle();
+        log.sync_all();
     }
     log.entries(2, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(log.last.index.0, 1, false);
-    log.settle();
+    log.sync_all();
     log.entries(2, 1, 60);
-    log.settle();
+    log.sync_all();
     log.wal.idle().unwrap();
     drop(log);
     let all = frames(&fs);
@@ -179,58 +179,58 @@ fn damage_before_the_snapshot_record_is_reported_in_its_segment_and_not_as_missi
     for (id, offset, kind, _) in &all[..all.len() - 1] {
         let fs = fs.kill();
         fs.flip(&segment(*id), *offset as usize + 9, 1);
-        let damage = refusal(&fs);
+        let damage = damage_on_open(&fs);
         assert_eq!((damage.path.clone(), damage.offset), (segment(*id), *offset), "{kind}: {damage}");
     }
 }
 
 #[test]
 fn a_directory_that_lost_all_segments_is_reported_as_damaged() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     for id in segments(&fs) {
         fs.delete(&segment(id));
     }
-    assert_eq!(refusal(&fs).path, segment(1));
+    assert_eq!(damage_on_open(&fs).path, segment(1));
 }
 
 #[test]
 fn swapped_and_duplicated_segments_are_reported_as_damage() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let (first, second) = (fs.peek(&segment(1)).unwrap(), fs.peek(&segment(2)).unwrap());
     let swapped = fs.kill();
     swapped.put(&segment(1), second.clone());
     swapped.put(&segment(2), first.clone());
-    assert_eq!(refusal(&swapped).path, segment(1));
+    assert_eq!(damage_on_open(&swapped).path, segment(1));
     let duplicated = fs.kill();
     duplicated.put(&segment(2), first.clone());
-    let damage = refusal(&duplicated);
+    let damage = damage_on_open(&duplicated);
     assert_eq!(damage.path, segment(2));
     assert!(damage.what.contains("seg-0000000000000001.wal"), "{damage}");
     let beyond = fs.kill();
     beyond.put(&segment(99), first);
-    assert_eq!(refusal(&beyond).path, segment(99));
+    assert_eq!(damage_on_open(&beyond).path, segment(99));
 }
 
 #[test]
 fn a_segment_from_another_directory_is_reported_as_damage() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let (other, _) = {
         let fs = ModelFs::new(2);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, Some(1));
         log.entries(100, 1, 60);
-        log.settle();
+        log.sync_all();
         (fs, ())
     };
     fs.put(&segment(2), other.peek(&segment(2)).unwrap());
-    let damage = refusal(&fs);
+    let damage = damage_on_open(&fs);
     assert_eq!(damage.path, segment(2));
     assert!(damage.what.contains("made for directory"), "{damage}");
 }
 
 #[test]
 fn a_frame_copied_from_another_offset_or_segment_is_reported_as_damage() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     // Copies an entry's frame over the next frame of its file, and then a frame from another file.
     let at: Vec<u64> = frames(&fs).iter().filter(|f| f.0 == 1 && f.2 == "ENTRY").map(|f| f.1).collect();
     let (from, to) = (at[3] as usize, at[4] as usize);
@@ -239,19 +239,19 @@ fn a_frame_copied_from_another_offset_or_segment_is_reported_as_damage() {
         bytes.copy_within(from..from + 104, to);
         true
     });
-    assert_eq!(refusal(&copied).offset, to as u64);
+    assert_eq!(damage_on_open(&copied).offset, to as u64);
     let second = fs.peek(&segment(2)).unwrap();
     let place = frames(&fs).iter().find(|f| f.0 == 2 && f.2 == "ENTRY").unwrap().1 as usize;
     fs.damage(&segment(1), |bytes| {
         bytes[to..to + 104].copy_from_slice(&second[place..place + 104]);
         true
     });
-    assert_eq!(refusal(&fs).offset, to as u64);
+    assert_eq!(damage_on_open(&fs).offset, to as u64);
 }
 
 #[test]
 fn zeroed_frames_that_were_provably_synced_are_reported_as_damage() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let all = frames(&fs);
     for (id, offset, kind, _) in &all[..all.len() - 1] {
         let fs = fs.kill();
@@ -259,22 +259,22 @@ fn zeroed_frames_that_were_provably_synced_are_reported_as_damage() {
             bytes[*offset as usize..*offset as usize + 40].fill(0);
             true
         });
-        let damage = refusal(&fs);
+        let damage = damage_on_open(&fs);
         assert_eq!((damage.path, damage.offset), (segment(*id), *offset), "{kind}");
     }
 }
 
 #[test]
 fn an_unreadable_sector_is_damage_and_not_the_end_of_the_log() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     fs.make_unreadable(&segment(2), 10);
-    let damage = refusal(&fs);
+    let damage = damage_on_open(&fs);
     assert_eq!((damage.path, damage.offset), (segment(2), 5120));
 }
 
 #[test]
 fn a_log_with_a_missing_or_damaged_node_file_is_refused() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let node = Path::new(DIR).join("NODE");
     let without = fs.kill();
     without.delete(&node);
@@ -283,33 +283,33 @@ fn a_log_with_a_missing_or_damaged_node_file_is_refused() {
     for byte in 0..64 {
         let fs = fs.kill();
         fs.flip(&node, byte, 3);
-        assert_eq!(refusal(&fs).path, node);
+        assert_eq!(damage_on_open(&fs).path, node);
     }
     fs.damage(&node, |bytes| {
         bytes.clear();
         true
     });
-    assert_eq!(refusal(&fs).path, node);
+    assert_eq!(damage_on_open(&fs).path, node);
 }
 
 #[test]
 fn a_missing_or_damaged_snapshot_is_reported_with_its_path() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let path = Path::new(DIR).join(snapshot::file_name(Position::new(20, 1)));
     let missing = fs.kill();
     missing.delete(&path);
-    let damage = refusal(&missing);
+    let damage = damage_on_open(&missing);
     assert_eq!((damage.path, damage.entry), (path.clone(), Some(Position::new(20, 1))));
     for byte in 0..fs.peek(&path).unwrap().len() {
         let fs = fs.kill();
         fs.flip(&path, byte, 5);
-        assert_eq!(refusal(&fs).path, path, "byte {byte}");
+        assert_eq!(damage_on_open(&fs).path, path, "byte {byte}");
     }
 }
 
 #[test]
 fn offline_verify_and_dump_change_no_file() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let image =
         |fs: &ModelFs| -> Vec<_> { fs.files().into_iter().map(|path| (fs.peek(&path), path)).collect() };
     let before = image(&fs);
@@ -330,22 +330,22 @@ fn offline_verify_and_dump_change_no_file() {
 /// A crash may leave a snapshot that the log does not refer to yet. It is listed if it is intact, and otherwise ignored.
 #[test]
 fn damage_in_an_unreferenced_snapshot_does_not_fail_verification() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let stray = publish(&fs, Path::new(DIR), 90, 2).position;
     let path = Path::new(DIR).join(snapshot::file_name(stray));
-    let told = || {
-        let mut told = Vec::new();
-        crate::verify(fs.clone(), Path::new(DIR), |finding| told.push(finding)).unwrap();
-        told.contains(&crate::Finding::Snapshot { path: path.clone(), in_force: false })
+    let reported = || {
+        let mut reported = Vec::new();
+        crate::verify(fs.clone(), Path::new(DIR), |finding| reported.push(finding)).unwrap();
+        reported.contains(&crate::Finding::Snapshot { path: path.clone(), in_force: false })
     };
-    assert!(told());
+    assert!(reported());
     fs.flip(&path, 100, 0);
-    assert!(!told());
+    assert!(!reported());
 }
 
 #[test]
 fn files_of_a_later_format_are_unsupported_and_not_damaged() {
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     fs.damage(&segment(2), |bytes| {
         bytes[8] = 2;
         let crc = crc32fast::hash(&bytes[..60]);
@@ -353,7 +353,7 @@ fn files_of_a_later_format_are_unsupported_and_not_damaged() {
         true
     });
     assert!(matches!(open_model(&fs), Err(OpenError::Version { found: 2, supported: 1, .. })));
-    let (fs, _) = sound();
+    let (fs, _) = intact_log();
     let snapshot =
         fs.files().into_iter().find(|path| path.extension().is_some_and(|it| it == "snap")).unwrap();
     fs.damage(&snapshot, |bytes| {
@@ -369,7 +369,7 @@ fn files_of_a_later_format_are_unsupported_and_not_damaged() {
 /// Case D22, for each file in turn. The lock, the boot counter and a spare are dispensable: they are created again.
 #[test]
 fn each_missing_file_is_reported_as_damage_unless_it_is_dispensable() {
-    let (fs, expected) = sound();
+    let (fs, expected) = intact_log();
     let used: Vec<_> = frames(&fs).iter().map(|frame| segment(frame.0)).collect();
     for path in fs.files() {
         let fs = fs.kill();
@@ -379,7 +379,7 @@ fn each_missing_file_is_reported_as_damage_unless_it_is_dispensable() {
             assert_eq!(open_model(&fs).unwrap().all(), expected, "{name}");
         } else {
             // A missing segment is reported at the end of the previous one.
-            let named = refusal(&fs).path;
+            let named = damage_on_open(&fs).path;
             assert!(named == path || name.starts_with("seg-"), "{name} is missing: {}", named.display());
         }
     }
@@ -388,7 +388,7 @@ fn each_missing_file_is_reported_as_damage_unless_it_is_dispensable() {
 
 #[test]
 fn each_emptied_file_is_reported_as_damage_unless_it_is_dispensable() {
-    let (fs, expected) = sound();
+    let (fs, expected) = intact_log();
     for path in fs.files() {
         let fs = fs.kill();
         fs.damage(&path, |bytes| {
@@ -412,7 +412,7 @@ fn one_segment(fs: &ModelFs, count: u64) -> Log<ModelFs> {
     let mut log = open_model(fs).unwrap();
     log.hard_state(3, None);
     log.entries(count, 1, 60);
-    log.settle();
+    log.sync_all();
     log
 }
 
@@ -438,7 +438,7 @@ fn salvage_offers_the_snapshot_of_a_log_without_segments() {
     let fs = ModelFs::new(1);
     let mut log = one_segment(&fs, 5);
     let id = log.snapshot(5, 1, false);
-    log.settle();
+    log.sync_all();
     drop(log);
     segments(&fs).into_iter().for_each(|id| fs.delete(&segment(id)));
     let found = crate::salvage(fs, Path::new(DIR), KEEP).unwrap();

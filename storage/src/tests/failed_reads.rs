@@ -13,10 +13,10 @@ use crate::model::{ModelFile, ModelLock, ModelTemp};
 #[derive(Clone)]
 struct Failing<T> {
     inner: T,
-    plan: Arc<Mutex<Plan>>,
+    plan: Arc<Mutex<FailurePlan>>,
 }
 
-struct Plan {
+struct FailurePlan {
     errno: Errno,
     /// The numbers of the calls that fail.
     failing: std::ops::Range<u64>,
@@ -24,7 +24,7 @@ struct Plan {
 }
 
 impl<T> Failing<T> {
-    fn admit(&self) -> io::Result<()> {
+    fn fail_if_due(&self) -> io::Result<()> {
         let mut plan = self.plan.lock().unwrap();
         plan.calls += 1;
         if plan.failing.contains(&(plan.calls - 1)) { Err(plan.errno.into()) } else { Ok(()) }
@@ -41,7 +41,7 @@ impl Mapped for Failing<Bytes> {
     }
     fn read(&self, offset: usize, length: usize) -> io::Result<Bytes> {
         // The operating system's map reads the file when populating fails.
-        self.admit().or_else(|_| self.admit())?;
+        self.fail_if_due().or_else(|_| self.fail_if_due())?;
         Mapped::read(&self.inner, offset, length)
     }
 }
@@ -51,7 +51,7 @@ impl File for Failing<ModelFile> {
         self.inner.len()
     }
     fn read_at(&self, buf: &mut [u8], offset: u64) -> io::Result<usize> {
-        self.admit()?;
+        self.fail_if_due()?;
         self.inner.read_at(buf, offset)
     }
     fn write_at(&self, buf: &[u8], offset: u64) -> io::Result<usize> {
@@ -80,7 +80,7 @@ impl Fs for Failing<ModelFs> {
         self.inner.list(dir)
     }
     fn open(&self, path: &Path, writable: bool) -> io::Result<Self::File> {
-        self.admit()?;
+        self.fail_if_due()?;
         Ok(self.wrap(self.inner.open(path, writable)?))
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
@@ -107,14 +107,14 @@ impl Fs for Failing<ModelFs> {
 }
 
 /// A snapshot, sealed segments and a tail.
-fn used() -> ModelFs {
+fn used_directory() -> ModelFs {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(100, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(5, 1, false);
-    log.settle();
+    log.sync_all();
     fs.kill()
 }
 
@@ -122,7 +122,7 @@ fn used() -> ModelFs {
 fn with_each_call_failing(fs: &ModelFs, read: impl Fn(Failing<ModelFs>)) {
     for (errno, times) in [(Errno::NOMEM, 1), (Errno::NOMEM, 1 << 32), (Errno::ACCESS, 1), (Errno::IO, 1)] {
         for first in 0.. {
-            let plan = Arc::new(Mutex::new(Plan { errno, failing: first..first + times, calls: 0 }));
+            let plan = Arc::new(Mutex::new(FailurePlan { errno, failing: first..first + times, calls: 0 }));
             read(Failing { inner: fs.kill(), plan: plan.clone() });
             if plan.lock().unwrap().calls <= first {
                 break;
@@ -140,15 +140,15 @@ fn a_transient_read_error_is_not_reported_as_damage() {
         reader.content().try_for_each(|chunk| chunk.map(drop))?;
         Ok(recovered.sealed[0].entry(Index(6)).map(drop)?)
     };
-    with_each_call_failing(&used(), |fs| {
-        let words = read(fs).err().map(|error| error.to_string()).unwrap_or_default();
-        assert!(!words.contains("damaged") && !words.contains("rebuil"), "{words}");
+    with_each_call_failing(&used_directory(), |fs| {
+        let text = read(fs).err().map(|error| error.to_string()).unwrap_or_default();
+        assert!(!text.contains("damaged") && !text.contains("rebuil"), "{text}");
     });
 }
 
 #[test]
 fn a_transient_read_error_does_not_silently_shorten_a_salvaged_log() {
-    let fs = used();
+    let fs = used_directory();
     assert!(fs.damage(&Path::new(DIR).join("NODE"), |bytes| {
         bytes[20] ^= 1;
         true

@@ -11,12 +11,12 @@ const DISK: DiskId = DiskId([7; 16]);
 const CAPACITY: u64 = 8192;
 
 /// A segment written by hand, frame by frame.
-struct Forged {
+struct ForgedSegment {
     header: Header,
     bytes: Vec<u8>,
 }
 
-impl Forged {
+impl ForgedSegment {
     fn new(id: u64) -> Self {
         let header = Header { disk: DISK, id: SegmentId(id), salt: 99 + id, capacity: CAPACITY };
         let mut bytes = header.encode().to_vec();
@@ -26,7 +26,7 @@ impl Forged {
 
     /// The first segment of a new directory.
     fn first() -> Self {
-        Self::new(1).frame(&Record::Open(opening(Lsn(0), Position::ZERO)), Lsn(0))
+        Self::new(1).frame(&Record::Open(open_record(Lsn(0), Position::ZERO)), Lsn(0))
     }
 
     fn end(&self) -> Lsn {
@@ -63,7 +63,7 @@ impl Forged {
     }
 }
 
-fn opening(previous: Lsn, last: Position) -> Open {
+fn open_record(previous: Lsn, last: Position) -> Open {
     Open { previous, last, hard_state: HardState::default(), snapshot: None }
 }
 
@@ -79,11 +79,11 @@ const fn mark(index: u64, term: u64, reset: bool) -> Record<'static> {
     Record::Snapshot(SnapshotMark { snapshot: snapshot_at(index, term), reset })
 }
 
-fn directory(segments: &[Forged]) -> ModelFs {
+fn directory(segments: &[ForgedSegment]) -> ModelFs {
     let fs = ModelFs::new(1);
     fs.create_dir_all(Path::new(DIR)).unwrap();
     crate::node_file::write(&fs, Path::new(DIR), &NodeFile::new(DISK, IDENTITY)).unwrap();
-    for Forged { header, bytes } in segments {
+    for ForgedSegment { header, bytes } in segments {
         let mut bytes = bytes.clone();
         bytes.resize(CAPACITY as usize, 0);
         fs.put(&segment(header.id.0), bytes);
@@ -92,7 +92,7 @@ fn directory(segments: &[Forged]) -> ModelFs {
 }
 
 /// Checks that the open and the offline check refuse the log alike, and leave the files unchanged.
-fn refused(segments: &[Forged], words: &str) {
+fn assert_refused(segments: &[ForgedSegment], text: &str) {
     let fs = directory(segments);
     let bytes = |fs: &ModelFs| {
         segments.iter().map(|forged| fs.peek(&segment(forged.header.id.0))).collect::<Vec<_>>()
@@ -101,27 +101,30 @@ fn refused(segments: &[Forged], words: &str) {
     let offline = crate::verify(fs.kill(), Path::new(DIR), |_| {}).map(|summary| summary.last);
     match (open_model(&fs).map(|log| log.recovered.last), offline) {
         (Err(OpenError::Damaged(online)), Err(offline)) => {
-            assert!(online.what.contains(words), "{words}: {online}");
+            assert!(online.what.contains(text), "{text}: {online}");
             assert_eq!(offline.to_string(), OpenError::Damaged(online).to_string());
         }
-        other => panic!("{words}: {other:?}"),
+        other => panic!("{text}: {other:?}"),
     }
-    assert!(bytes(&fs) == before, "{words}: the files are unchanged");
+    assert!(bytes(&fs) == before, "{text}: the files are unchanged");
 }
 
 #[test]
 fn a_hand_built_valid_segment_opens() {
-    let all = Forged::first().then(&state(1, Some(NodeId(1)))).entries(1..=3, 60).synced();
+    let all = ForgedSegment::first().then(&state(1, Some(NodeId(1)))).entries(1..=3, 60).synced();
     assert_eq!(open_model(&directory(&[all])).unwrap().recovered.last, Position::new(3, 1));
 }
 
 #[test]
 fn a_misplaced_open_frame_or_a_seal_to_the_wrong_segment_is_refused() {
-    let open = Record::Open(opening(Lsn(0), Position::ZERO));
-    refused(&[Forged::first().then(&open)], "OPEN is the first frame of a segment");
-    refused(&[Forged::first().then(&Record::Seal { next: SegmentId(3) })], "SEAL leads from segment 1 to 3");
-    refused(
-        &[Forged::first().then(&Record::Seal { next: SegmentId(2) }), Forged::new(2).synced()],
+    let open = Record::Open(open_record(Lsn(0), Position::ZERO));
+    assert_refused(&[ForgedSegment::first().then(&open)], "OPEN is the first frame of a segment");
+    assert_refused(
+        &[ForgedSegment::first().then(&Record::Seal { next: SegmentId(3) })],
+        "SEAL leads from segment 1 to 3",
+    );
+    assert_refused(
+        &[ForgedSegment::first().then(&Record::Seal { next: SegmentId(2) }), ForgedSegment::new(2).synced()],
         "OPEN is the first",
     );
 }
@@ -129,53 +132,71 @@ fn a_misplaced_open_frame_or_a_seal_to_the_wrong_segment_is_refused() {
 #[test]
 fn a_durable_lsn_that_decreases_or_points_ahead_is_refused() {
     let ahead = SegmentId(1).at(CAPACITY);
-    refused(&[Forged::first().frame(&state(1, None), ahead)], "durable_lsn 1:8192 at");
-    refused(&[Forged::first().then(&state(1, None)).synced().then(&state(2, None))], "durable_lsn 0:0 at");
-    let begun = Forged::first();
+    assert_refused(&[ForgedSegment::first().frame(&state(1, None), ahead)], "durable_lsn 1:8192 at");
+    assert_refused(
+        &[ForgedSegment::first().then(&state(1, None)).synced().then(&state(2, None))],
+        "durable_lsn 0:0 at",
+    );
+    let begun = ForgedSegment::first();
     let before = SegmentId(1).at(HEADER_LEN);
-    refused(&[begun.frame(&Record::Synced, before)], "has durable_lsn 1:4096");
+    assert_refused(&[begun.frame(&Record::Synced, before)], "has durable_lsn 1:4096");
 }
 
 #[test]
 fn an_entry_in_the_space_reserved_for_synced_and_seal_is_refused() {
-    let begun = Forged::first().then(&state(1, None));
+    let begun = ForgedSegment::first().then(&state(1, None));
     let room = (CAPACITY - begun.bytes.len() as u64 - record::RESERVE) as usize;
     let frame = crate::types::frame_len(0) as usize;
     let payload = vec![b'x'; room - frame + 8];
     let position = Position::new(1, 1);
     let made = Entry::new(position, Bytes::from(payload.clone()));
     let entry = Record::Entry { position, earlier: 0, payload: &payload, payload_crc: made.payload_crc };
-    refused(&[begun.then(&entry)], "a frame in the space reserved");
+    assert_refused(&[begun.then(&entry)], "a frame in the space reserved");
 }
 
 #[test]
 fn an_open_frame_that_contradicts_the_previous_segment_is_refused() {
     let sealed = || {
-        Forged::first().then(&state(1, None)).entries(1..=2, 60).then(&Record::Seal { next: SegmentId(2) })
+        ForgedSegment::first()
+            .then(&state(1, None))
+            .entries(1..=2, 60)
+            .then(&Record::Seal { next: SegmentId(2) })
     };
     let end = sealed().end();
-    let told =
-        Open { hard_state: HardState { term: Term(1), vote: None }, ..opening(end, Position::new(2, 1)) };
-    let next = |open: Open, durable| [sealed(), Forged::new(2).frame(&Record::Open(open), durable)];
-    assert!(open_model(&directory(&next(told, end))).is_ok(), "a matching OPEN is accepted");
+    let reported =
+        Open { hard_state: HardState { term: Term(1), vote: None }, ..open_record(end, Position::new(2, 1)) };
+    let next = |open: Open, durable| [sealed(), ForgedSegment::new(2).frame(&Record::Open(open), durable)];
+    assert!(open_model(&directory(&next(reported, end))).is_ok(), "a matching OPEN is accepted");
 
-    let other_vote = HardState { vote: Some(NodeId(3)), ..told.hard_state };
-    refused(&next(Open { hard_state: other_vote, ..told }, end), "OPEN differs from the log before it");
-    refused(&next(Open { last: Position::new(1, 1), ..told }, end), "OPEN differs from the log before it");
+    let other_vote = HardState { vote: Some(NodeId(3)), ..reported.hard_state };
+    assert_refused(
+        &next(Open { hard_state: other_vote, ..reported }, end),
+        "OPEN differs from the log before it",
+    );
+    assert_refused(
+        &next(Open { last: Position::new(1, 1), ..reported }, end),
+        "OPEN differs from the log before it",
+    );
     let earlier = Lsn(end.0 - 8);
-    refused(&next(Open { previous: earlier, ..told }, earlier), "OPEN differs from the log before it");
-    refused(&next(Open { previous: earlier, ..told }, end), "OPEN has durable_lsn");
+    assert_refused(
+        &next(Open { previous: earlier, ..reported }, earlier),
+        "OPEN differs from the log before it",
+    );
+    assert_refused(&next(Open { previous: earlier, ..reported }, end), "OPEN has durable_lsn");
 }
 
 /// A segment is opened only after the SEAL before it was synced. Here only the OPEN shows that, and its durable_lsn is too low.
 #[test]
 fn an_unsealed_segment_is_damage_if_the_next_segment_is_in_use() {
-    let cut = || Forged::first().then(&state(1, None)).entries(1..=3, 60);
+    let cut = || ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
     let early = SegmentId(1).at(HEADER_LEN);
     let hard_state = HardState { term: Term(1), vote: None };
-    let open = Record::Open(Open { hard_state, ..opening(early, Position::new(3, 1)) });
-    refused(&[cut(), Forged::new(2).frame(&open, early)], "(the later segment 2 is in use)");
-    assert!(open_model(&directory(&[cut(), Forged::new(2)])).is_ok(), "an unused segment proves nothing");
+    let open = Record::Open(Open { hard_state, ..open_record(early, Position::new(3, 1)) });
+    assert_refused(&[cut(), ForgedSegment::new(2).frame(&open, early)], "(the later segment 2 is in use)");
+    assert!(
+        open_model(&directory(&[cut(), ForgedSegment::new(2)])).is_ok(),
+        "an unused segment proves nothing"
+    );
 }
 
 /// The power may fail between the creation of the first spare and the first frame. Such a directory is created again, under its
@@ -184,19 +205,19 @@ fn an_unsealed_segment_is_damage_if_the_next_segment_is_in_use() {
 fn a_directory_with_a_spare_and_no_frame_is_created_again() {
     let salt =
         |fs: &ModelFs| Header::decode(&fs.peek(&segment(1)).unwrap()[..HEADER_LEN as usize]).unwrap().salt;
-    let fs = directory(&[Forged::first(), Forged::new(2)]);
+    let fs = directory(&[ForgedSegment::first(), ForgedSegment::new(2)]);
     let log = open_model(&fs).unwrap();
     assert_eq!((log.recovered.last, log.wal.disk_id()), (Position::ZERO, DISK));
-    assert_ne!(salt(&fs), Forged::first().header.salt, "the segment is created again");
+    assert_ne!(salt(&fs), ForgedSegment::first().header.salt, "the segment is created again");
 
     // Any bytes in the second segment prove that the first was in use.
     let promise = SegmentId(1).at(HEADER_LEN + record::OPEN_LEN);
-    let mut torn = Forged::new(2).frame(&Record::Open(opening(promise, Position::ZERO)), promise);
+    let mut torn = ForgedSegment::new(2).frame(&Record::Open(open_record(promise, Position::ZERO)), promise);
     torn.bytes[(HEADER_LEN + record::OPEN_LEN) as usize - 16] ^= 1;
-    for second in [torn, Forged::new(2).then(&Record::Synced)] {
-        let used = directory(&[Forged::first(), second]);
+    for second in [torn, ForgedSegment::new(2).then(&Record::Synced)] {
+        let used = directory(&[ForgedSegment::first(), second]);
         let _ = open_model(&used);
-        assert_eq!(salt(&used), Forged::first().header.salt, "the segment is unchanged");
+        assert_eq!(salt(&used), ForgedSegment::first().header.salt, "the segment is unchanged");
     }
 }
 
@@ -206,75 +227,78 @@ fn a_gap_between_the_snapshot_and_the_log_is_refused() {
         let open = Open {
             hard_state: HardState { term: Term(1), vote: None },
             snapshot,
-            ..opening(Lsn(0), Position::new(last, 1))
+            ..open_record(Lsn(0), Position::new(last, 1))
         };
-        [Forged::new(1).then(&Record::Open(open)).synced()]
+        [ForgedSegment::new(1).then(&Record::Open(open)).synced()]
     };
-    refused(&begins(10, None), "covers entries up to 0 only");
-    refused(&begins(10, Some(snapshot_at(4, 1))), "covers entries up to 4 only");
-    refused(&begins(3, Some(snapshot_at(4, 1))), "are missing");
+    assert_refused(&begins(10, None), "covers entries up to 0 only");
+    assert_refused(&begins(10, Some(snapshot_at(4, 1))), "covers entries up to 4 only");
+    assert_refused(&begins(3, Some(snapshot_at(4, 1))), "are missing");
 }
 
 #[test]
 fn a_log_with_a_decreasing_term_or_a_changed_vote_is_refused() {
-    let voted = || Forged::first().then(&state(2, Some(NodeId(1))));
-    refused(&[voted().then(&state(1, None))], "term 1 after term 2");
-    refused(&[voted().then(&state(2, Some(NodeId(2))))], "another vote in term 2");
-    refused(&[voted().then(&state(2, None))], "another vote in term 2");
+    let voted = || ForgedSegment::first().then(&state(2, Some(NodeId(1))));
+    assert_refused(&[voted().then(&state(1, None))], "term 1 after term 2");
+    assert_refused(&[voted().then(&state(2, Some(NodeId(2))))], "another vote in term 2");
+    assert_refused(&[voted().then(&state(2, None))], "another vote in term 2");
     assert!(open_model(&directory(&[voted().then(&state(2, Some(NodeId(1)))).synced()])).is_ok());
 }
 
 #[test]
 fn a_log_with_non_contiguous_entries_or_an_invalid_truncation_is_refused() {
-    let three = || Forged::first().then(&state(1, None)).entries(1..=3, 60);
-    refused(&[three().entries(5..=5, 60)], "entry");
-    refused(&[three().entries(3..=3, 60)], "entry");
-    refused(&[three().then(&Record::Truncate(Position::new(4, 1)))], "truncation to");
-    refused(&[three().then(&Record::Truncate(Position::new(2, 0)))], "where the log has term 1");
-    refused(&[three().then(&Record::Truncate(Position::new(3, 2)))], "where the log has term 1");
-    let above = Forged::first().then(&state(1, None)).entries(1..=1, 60);
-    refused(&[above.then(&state(3, None)).then(&Record::Truncate(Position::new(0, 1)))], "truncation to");
+    let three = || ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
+    assert_refused(&[three().entries(5..=5, 60)], "entry");
+    assert_refused(&[three().entries(3..=3, 60)], "entry");
+    assert_refused(&[three().then(&Record::Truncate(Position::new(4, 1)))], "truncation to");
+    assert_refused(&[three().then(&Record::Truncate(Position::new(2, 0)))], "where the log has term 1");
+    assert_refused(&[three().then(&Record::Truncate(Position::new(3, 2)))], "where the log has term 1");
+    let above = ForgedSegment::first().then(&state(1, None)).entries(1..=1, 60);
+    assert_refused(
+        &[above.then(&state(3, None)).then(&Record::Truncate(Position::new(0, 1)))],
+        "truncation to",
+    );
 }
 
 #[test]
 fn a_log_with_a_misplaced_or_split_span_is_refused() {
     let span = |last, earlier| {
         let Entry { position, payload, payload_crc } = entry(last, 1, 60);
-        let three = Forged::first().then(&state(1, None)).entries(1..=3, 60);
+        let three = ForgedSegment::first().then(&state(1, None)).entries(1..=3, 60);
         three.then(&Record::Entry { position, earlier, payload: &payload, payload_crc })
     };
     assert_eq!(open_model(&directory(&[span(6, 2).synced()])).unwrap().recovered.last, Position::new(6, 1));
-    refused(&[span(6, 1)], "entry 6@1 after 3@1");
-    refused(&[span(6, 3)], "entry 6@1 after 3@1");
-    refused(&[span(6, 2).then(&Record::Truncate(Position::new(5, 1)))], "in the middle of an entry");
-    refused(&[span(6, 2).then(&mark(4, 1, false))], "in the middle of an entry");
+    assert_refused(&[span(6, 1)], "entry 6@1 after 3@1");
+    assert_refused(&[span(6, 3)], "entry 6@1 after 3@1");
+    assert_refused(&[span(6, 2).then(&Record::Truncate(Position::new(5, 1)))], "in the middle of an entry");
+    assert_refused(&[span(6, 2).then(&mark(4, 1, false))], "in the middle of an entry");
 }
 
 #[test]
 fn a_snapshot_record_that_contradicts_the_log_is_refused() {
-    let three = || Forged::first().then(&state(2, None)).entries(1..=3, 60);
-    refused(&[three().then(&mark(2, 2, false))], "where the log has term 1");
-    refused(&[three().then(&mark(4, 1, false))], "which is not in the log");
-    refused(&[three().then(&mark(4, 3, true))], "in term 2");
-    refused(&[three().then(&mark(0, 0, false))], "snapshot of");
-    refused(&[three().then(&mark(2, 1, false)).then(&mark(1, 1, false))], "after the snapshot of");
-    refused(&[three().then(&mark(9, 2, true)).then(&mark(10, 1, true))], "after the snapshot of");
-    refused(
+    let three = || ForgedSegment::first().then(&state(2, None)).entries(1..=3, 60);
+    assert_refused(&[three().then(&mark(2, 2, false))], "where the log has term 1");
+    assert_refused(&[three().then(&mark(4, 1, false))], "which is not in the log");
+    assert_refused(&[three().then(&mark(4, 3, true))], "in term 2");
+    assert_refused(&[three().then(&mark(0, 0, false))], "snapshot of");
+    assert_refused(&[three().then(&mark(2, 1, false)).then(&mark(1, 1, false))], "after the snapshot of");
+    assert_refused(&[three().then(&mark(9, 2, true)).then(&mark(10, 1, true))], "after the snapshot of");
+    assert_refused(
         &[three().then(&mark(2, 1, false)).then(&Record::Truncate(Position::new(1, 1)))],
         "below the snapshot",
     );
     // After a reset only the snapshot's position is known, and no entry.
-    refused(&[three().then(&mark(9, 2, true)).then(&mark(9, 1, false))], "snapshot of");
+    assert_refused(&[three().then(&mark(9, 2, true)).then(&mark(9, 1, false))], "snapshot of");
 }
 
 /// A wrong offset table must not make one entry pass for another, nor another frame for an entry.
 #[test]
 fn a_wrong_offset_in_a_sealed_segment_is_an_error_and_not_another_entry() {
-    let begun = Forged::first();
+    let begun = ForgedSegment::first();
     let voted = begun.end().offset();
     let forged = begun.then(&state(1, None));
     let first = forged.end().offset();
-    let Forged { header, bytes } = forged.entries(1..=2, 60);
+    let ForgedSegment { header, bytes } = forged.entries(1..=2, 60);
     let sealed = |index: Index, offset| {
         let mut table = crate::sealed::Table::default();
         table.push(index.0..=index.0, offset);
@@ -288,33 +312,33 @@ fn a_wrong_offset_in_a_sealed_segment_is_an_error_and_not_another_entry() {
     }
 }
 
-/// Checks that a segment whose header has `value` at offset `at`, and a valid checksum, is refused with `words`.
-fn header_refused(at: usize, value: &[u8], words: &str) {
-    let mut forged = Forged::first();
+/// Checks that a segment whose header has `value` at offset `at`, and a valid checksum, is refused with `text`.
+fn assert_header_refused(at: usize, value: &[u8], text: &str) {
+    let mut forged = ForgedSegment::first();
     forged.bytes[at..at + value.len()].copy_from_slice(value);
     let crc = crc32fast::hash(&forged.bytes[..60]);
     forged.bytes[60..64].copy_from_slice(&crc.to_le_bytes());
-    refused(&[forged], words);
+    assert_refused(&[forged], text);
 }
 
 #[test]
 fn a_segment_header_with_a_valid_checksum_and_invalid_fields_is_refused() {
-    header_refused(0, b"OTHERMAP", "wrong magic");
-    header_refused(48, &12u64.to_le_bytes(), "never written");
-    header_refused(48, &((1u64 << 30) + 8).to_le_bytes(), "never written");
-    header_refused(48, &8193u64.to_le_bytes(), "never written");
-    header_refused(32, &0u64.to_le_bytes(), "never written");
-    header_refused(32, &(1u64 << 32).to_le_bytes(), "never written");
-    header_refused(16, &[8; 16], "made for directory");
-    let mut behind = Forged::first();
+    assert_header_refused(0, b"OTHERMAP", "wrong magic");
+    assert_header_refused(48, &12u64.to_le_bytes(), "never written");
+    assert_header_refused(48, &((1u64 << 30) + 8).to_le_bytes(), "never written");
+    assert_header_refused(48, &8193u64.to_le_bytes(), "never written");
+    assert_header_refused(32, &0u64.to_le_bytes(), "never written");
+    assert_header_refused(32, &(1u64 << 32).to_le_bytes(), "never written");
+    assert_header_refused(16, &[8; 16], "made for directory");
+    let mut behind = ForgedSegment::first();
     behind.bytes[100] = 1;
-    refused(&[behind], "not followed by zeros");
+    assert_refused(&[behind], "not followed by zeros");
 }
 
 #[test]
 fn a_node_file_with_a_wrong_magic_is_damage_and_a_later_version_is_not() {
     let change = |at: usize, value: &[u8]| {
-        let fs = directory(&[Forged::first()]);
+        let fs = directory(&[ForgedSegment::first()]);
         let path = Path::new(DIR).join(crate::node_file::NAME);
         let mut bytes = fs.peek(&path).unwrap();
         bytes[at..at + value.len()].copy_from_slice(value);
@@ -330,7 +354,7 @@ fn a_node_file_with_a_wrong_magic_is_damage_and_a_later_version_is_not() {
 #[test]
 fn a_used_directory_without_its_node_file_is_damage_and_not_created_again() {
     let missing = |change: &dyn Fn(&ModelFs)| {
-        let fs = directory(&[Forged::first()]);
+        let fs = directory(&[ForgedSegment::first()]);
         fs.delete(&Path::new(DIR).join(crate::node_file::NAME));
         change(&fs);
         open_model(&fs).map(|log| log.recovered.last)
@@ -341,7 +365,7 @@ fn a_used_directory_without_its_node_file_is_damage_and_not_created_again() {
     };
     assert!(matches!(missing(&snapshot), Err(OpenError::Damaged(_))));
     let second = |fs: &ModelFs| {
-        let mut bytes = Forged::new(2).bytes;
+        let mut bytes = ForgedSegment::new(2).bytes;
         bytes.resize(CAPACITY as usize, 0);
         fs.put(&segment(2), bytes);
     };
@@ -389,7 +413,7 @@ fn a_frame_payload_with_missing_extra_or_reserved_bytes_is_refused() {
 }
 
 /// Checks that the log is neither opened, verified nor salvaged, and is not called damaged.
-fn is_of_a_later_format(fs: &ModelFs) {
+fn assert_later_format(fs: &ModelFs) {
     let dir = Path::new(DIR);
     let (verified, salvaged) = (crate::verify(fs.kill(), dir, drop), crate::salvage(fs.kill(), dir, KEEP));
     for error in [open_model(fs).err(), verified.err(), salvaged.err()] {
@@ -405,11 +429,11 @@ fn an_intact_frame_with_unknown_fields_is_reported_as_a_later_format() {
     // A new kind; indexes spanned by a frame that is no entry; a reserved byte.
     for (field, value) in [(0, 8), (1, 1), (2, 1)] {
         for (at, has_witness) in [(0, true), (record::OPEN_LEN, true), (record::OPEN_LEN, false)] {
-            let (mut forged, at) = (Forged::first().then(&state(1, None)), (HEADER_LEN + at) as usize);
+            let (mut forged, at) = (ForgedSegment::first().then(&state(1, None)), (HEADER_LEN + at) as usize);
             forged.bytes[at + field] = value;
             let crc = ChecksumSeed::new(&forged.header).header_crc(at as u64, &forged.bytes[at..at + 36]);
             forged.bytes[at + 36..at + 40].copy_from_slice(&crc.to_le_bytes());
-            is_of_a_later_format(&directory(&[if has_witness { forged.synced() } else { forged }]));
+            assert_later_format(&directory(&[if has_witness { forged.synced() } else { forged }]));
         }
     }
 }
@@ -417,7 +441,7 @@ fn an_intact_frame_with_unknown_fields_is_reported_as_a_later_format() {
 #[test]
 fn an_intact_header_with_unknown_fields_is_reported_as_a_later_format() {
     let changed = |path: &Path, at: usize, more: usize| {
-        let fs = directory(&[Forged::first().then(&state(1, None)).synced()]);
+        let fs = directory(&[ForgedSegment::first().then(&state(1, None)).synced()]);
         let mut bytes = fs.peek(path).unwrap();
         bytes[at] = 9;
         let crc = crc32fast::hash(&bytes[..60]);
@@ -427,14 +451,14 @@ fn an_intact_header_with_unknown_fields_is_reported_as_a_later_format() {
         fs
     };
     // The magic's last byte, the header's length, a reserved field.
-    [7, 12, 56].into_iter().for_each(|at| is_of_a_later_format(&changed(&segment(1), at, 0)));
-    is_of_a_later_format(&changed(&Path::new(DIR).join(crate::node_file::NAME), 8, 16));
+    [7, 12, 56].into_iter().for_each(|at| assert_later_format(&changed(&segment(1), at, 0)));
+    assert_later_format(&changed(&Path::new(DIR).join(crate::node_file::NAME), 8, 16));
 }
 
 #[test]
 fn a_snapshot_header_whose_count_does_not_fit_its_length_is_damaged() {
     // The format version, the bytes of voters or configuration, and the count that the header claims.
-    for (version, bytes, count, words) in [
+    for (version, bytes, count, text) in [
         (1, 8, 2, "does not fit its voters"),
         (1, 12, 1, "does not fit its voters"),
         (2, 12, 11, "does not fit its configuration"),
@@ -452,7 +476,7 @@ fn a_snapshot_header_whose_count_does_not_fit_its_length_is_damaged() {
             true
         }));
         match snapshot::verify(&fs, dir, &id) {
-            Err(snapshot::SnapshotError::Damaged { offset: 0, what, .. }) if what.contains(words) => {}
+            Err(snapshot::SnapshotError::Damaged { offset: 0, what, .. }) if what.contains(text) => {}
             other => panic!("version {version}, {bytes} bytes, count {count}: {other:?}"),
         }
     }
@@ -460,7 +484,7 @@ fn a_snapshot_header_whose_count_does_not_fit_its_length_is_damaged() {
 
 #[test]
 fn salvage_returns_no_other_entry_from_a_segment_that_changed_after_the_scan() {
-    let with = |range| directory(&[Forged::first().then(&state(1, None)).entries(range, 20).synced()]);
+    let with = |range| directory(&[ForgedSegment::first().then(&state(1, None)).entries(range, 20).synced()]);
     let fs = with(1..=2);
     let mut found = crate::salvage(fs.clone(), Path::new(DIR), KEEP).unwrap();
     assert_eq!(found.indexes(), [Index(1), Index(2)]);

@@ -94,7 +94,7 @@ impl<F: Fs> Log<F> {
     }
 
     /// Syncs, with chores as needed, until nothing is queued.
-    fn settle(&mut self) {
+    fn sync_all(&mut self) {
         while self.wal.queued() {
             let _ = self.sync().unwrap();
             self.chores();
@@ -129,7 +129,7 @@ impl<F: Fs> Log<F> {
     }
 
     /// An entry from a sealed segment.
-    fn older(&self, index: u64) -> Entry {
+    fn sealed_entry(&self, index: u64) -> Entry {
         find(&self.sealed, Index(index)).unwrap().entry(Index(index)).unwrap()
     }
 
@@ -138,7 +138,7 @@ impl<F: Fs> Log<F> {
         let base = self.recovered.snapshot.map_or(0, |snapshot| snapshot.position.index.0);
         let tail = &self.recovered.tail;
         let tail_from = tail.first().map_or(self.recovered.last.index.0 + 1, |entry| entry.position.index.0);
-        (base + 1..tail_from).map(|index| self.older(index)).chain(tail.iter().cloned()).collect()
+        (base + 1..tail_from).map(|index| self.sealed_entry(index)).chain(tail.iter().cloned()).collect()
     }
 }
 

@@ -83,7 +83,7 @@ fn a_write_beyond_the_file_size_limit_is_an_error_instead_of_a_signal() {
     // A write within the limit succeeds, and a snapshot beyond it fails as on a full disk.
     let mut log = Log::open(&OsFs, temp.path(), options()).unwrap();
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     let header = snapshot::Header {
         position: Position::new(1, 1),
         cluster: CLUSTER,

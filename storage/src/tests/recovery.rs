@@ -13,7 +13,7 @@ fn a_thousand_restarts_do_not_grow_the_directory() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(100, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     let (mut fs, expected) = (fs.kill(), entries(1..=100, 1, 60));
     let mut settled = None;
@@ -43,7 +43,7 @@ fn a_thousand_restarts_with_a_vote_each_stay_within_a_few_segments() {
         let mut log = open_model(&fs).unwrap();
         assert_eq!(log.recovered.hard_state.term, Term(term - 1));
         log.hard_state(term, Some(1));
-        log.settle();
+        log.sync_all();
         log.chores();
         drop(log);
         fs = fs.cut(crate::model::Cut::Some(term));
@@ -58,12 +58,12 @@ fn a_log_on_real_files_keeps_its_entries_across_restarts() {
     let mut log = Log::open(&OsFs, &dir, options()).unwrap();
     log.hard_state(1, None);
     log.entries(150, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(60, 1, false);
-    log.settle();
+    log.sync_all();
     log.wal.idle().unwrap();
     log.chores();
-    assert_eq!(log.older(61), entry(61, 1, 60));
+    assert_eq!(log.sealed_entry(61), entry(61, 1, 60));
     drop(log);
     for _ in 0..20 {
         let log = Log::open(&OsFs, &dir, options()).unwrap();
@@ -108,9 +108,9 @@ fn an_unsynced_copy_of_a_directory_survives_a_power_cut_once_it_was_opened() {
     log.entries(5, 1, 60);
     log.snapshot(5, 1, false);
     log.entries(200, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(100, 1, false);
-    log.settle();
+    log.sync_all();
     let whole = log.wal.idle().map(|()| fs.kill()).unwrap();
 
     let copy = ModelFs::new(2);
@@ -122,7 +122,7 @@ fn an_unsynced_copy_of_a_directory_survives_a_power_cut_once_it_was_opened() {
     }
     let mut log = open_model(&copy).unwrap();
     log.entries(1, 1, 60);
-    log.settle();
+    log.sync_all();
     for after in copy.cuts(50, 7) {
         let log = open_model(&after).unwrap();
         assert_eq!(log.all(), entries(101..=206, 1, 60));
@@ -136,7 +136,7 @@ fn a_running_log_does_not_change_another_directory_moved_to_its_path() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(100, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(100, 1, false);
     while log.wal.queued() {
         let _ = log.sync().unwrap();
@@ -193,11 +193,11 @@ fn with_unacknowledged_batch() -> (ModelFs, usize, Vec<u8>) {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(3, 1, 33);
-    log.settle();
+    log.sync_all();
     let begin = log.wal.durable().offset() as usize + crate::record::SYNCED_LEN as usize;
     log.hard_state(2, Some(1));
     log.entries(3, 2, 33);
-    log.settle();
+    log.sync_all();
     let synced = log.wal.durable().offset() as usize;
     drop(log);
     // Its own SYNCED was never written.
@@ -229,7 +229,7 @@ fn a_batch_torn_at_any_byte_is_truncated_by_recovery() {
             assert_eq!(again.recovered.dropped_tail_bytes, 0);
             again.hard_state(9, None);
             again.entries(1, 9, 7);
-            again.settle();
+            again.sync_all();
             drop(again);
             let last = open_model(&fs).unwrap();
             assert_eq!(last.all()[..all.len()], all);
@@ -266,7 +266,7 @@ fn entries_dropped_from_a_torn_tail_never_reappear() {
     assert_eq!(log.recovered.last, Position::new(4, 2));
     // As long as the dropped entry, so that old frames after it would be at valid offsets.
     log.entries(1, 2, 33);
-    log.settle();
+    log.sync_all();
     drop(log);
     for after in fs.cuts(32, 3) {
         assert_eq!(open_model(&after).unwrap().recovered.last, Position::new(5, 2));
@@ -278,8 +278,8 @@ fn an_interrupted_creation_of_a_directory_starts_over() {
     let fs = ModelFs::new(1);
     fs.record_states();
     drop(open_model(&fs).unwrap());
-    for (call, photo) in fs.take_recorded_states() {
-        for after in photo.cuts(32, call).chain([photo.kill()]) {
+    for (call, disk_state) in fs.take_recorded_states() {
+        for after in disk_state.cuts(32, call).chain([disk_state.kill()]) {
             let log = open_model(&after).unwrap_or_else(|error| panic!("after call {call}: {error}"));
             assert_eq!(log.recovered.last, Position::ZERO);
             drop(log);
@@ -293,7 +293,7 @@ fn recovery_deletes_its_temporary_files_and_keeps_unknown_files() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     drop(log);
     let foreign = ["notes.txt", "seg-1.wal", "seg-0000000000000001.wal.bak", "snap-1.snap", "lost+found"];
     for name in foreign.iter().chain(&[&*crate::temp_names::name(99)]) {
@@ -314,13 +314,13 @@ fn segments_left_over_from_a_purge_are_not_taken_for_a_gap() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(200, 1, 60);
-    log.settle();
+    log.sync_all();
     let old: Vec<_> = [1, 3].iter().map(|&id| (segment(id), fs.peek(&segment(id)).unwrap())).collect();
     log.snapshot(200, 1, false);
-    log.settle();
+    log.sync_all();
     while segments(&fs)[0] <= 4 {
         log.hard_state(1, None);
-        log.settle();
+        log.sync_all();
         log.wal.idle().unwrap();
         log.chores();
     }
@@ -343,10 +343,10 @@ fn a_segment_that_recovery_cannot_unlink_is_deleted_by_the_first_purge() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(200, 1, 60);
-    log.settle();
+    log.sync_all();
     let old = fs.peek(&segment(1)).unwrap();
     log.snapshot(200, 1, false);
-    log.settle();
+    log.sync_all();
     log.wal.idle().unwrap();
     log.chores();
     drop(log);
@@ -377,13 +377,13 @@ fn new_size_options_apply_from_the_next_segment() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(20, 1, 60);
-    log.settle();
+    log.sync_all();
     log.chores();
     drop(log);
     let larger = Options { segment_bytes: 65536, payload_max: 50_000, ..options() };
     let mut log = Log::open(&fs, Path::new(DIR), larger).unwrap();
     log.entries(3, 1, 50_000);
-    log.settle();
+    log.sync_all();
     drop(log);
     assert_eq!(open_model(&fs).unwrap().recovered.last, Position::new(23, 1));
 }
@@ -403,7 +403,7 @@ fn a_full_disk_does_not_keep_a_log_from_opening() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(100, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     fs.set_quota(Some(fs.used()));
     let mut log = open_model(&fs).unwrap();
@@ -419,7 +419,7 @@ fn a_stale_spare_unlinked_for_space_no_longer_counts_as_disk_usage() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     log.chores();
     drop(log);
     fs.set_quota(Some(fs.used()));
@@ -440,14 +440,14 @@ fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_writ
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(6, 1, 60);
-    log.settle();
+    log.sync_all();
     fs.record_states();
     log.entries(1, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     let mut versions = [0; 2];
-    for (call, photo) in fs.take_recorded_states() {
-        for after in photo.cuts(8, call).chain([photo.kill()]) {
+    for (call, disk_state) in fs.take_recorded_states() {
+        for after in disk_state.cuts(8, call).chain([disk_state.kill()]) {
             let before = version(&after);
             versions[usize::from(before) - 1] += 1;
             let holds_it = open_model(&after).unwrap().recovered.last.index.0 == 7;
@@ -459,11 +459,11 @@ fn the_directory_format_is_upgraded_before_the_first_configuration_entry_is_writ
     let full = open_model(&ModelFs::new(1)).map(|log| log.fs.kill()).unwrap();
     let mut log = open_model(&full).unwrap();
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     log.chores();
     full.set_quota(Some(full.used()));
     log.entries(7, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     assert_eq!(version(&full), 1);
     full.set_quota(None);
@@ -486,8 +486,8 @@ fn the_directory_format_is_upgraded_before_a_snapshot_with_a_configuration_is_pu
     let writer = snapshot::Writer::with_roster(fs.clone(), Path::new(DIR), header, b"roster").unwrap();
     writer.guarded(log.wal.guard()).publish().unwrap();
     assert_eq!(version(&fs), 2);
-    for (call, photo) in fs.take_recorded_states() {
-        for after in photo.cuts(8, call).chain([photo.kill()]) {
+    for (call, disk_state) in fs.take_recorded_states() {
+        for after in disk_state.cuts(8, call).chain([disk_state.kill()]) {
             let named = after.files().iter().any(|path| path.extension().is_some_and(|word| word == "snap"));
             assert!(!named || version(&after) == 2, "after call {call}");
         }
@@ -502,7 +502,7 @@ fn an_io_error_at_the_unlink_of_a_leftover_fails_the_open_and_loses_nothing() {
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
         log.entries(3, 1, 20);
-        log.settle();
+        log.sync_all();
         drop(log);
         let leftover = Path::new(DIR).join(name);
         fs.put(&leftover, b"something".to_vec());
@@ -527,7 +527,7 @@ fn an_open_upgrades_the_format_for_a_snapshot_with_a_configuration() {
         let writer = snapshot::Writer::with_roster(fs.clone(), dir, header, roster.as_bytes()).unwrap();
         let snapshot = writer.publish().unwrap();
         log.push(Batch { snapshot: Some(SnapshotMark { snapshot, reset: true }), ..Batch::default() });
-        log.settle();
+        log.sync_all();
         drop(log);
         assert_eq!(format_version(), 1);
         assert_eq!(open_model(&fs).unwrap().recovered.snapshot, Some(snapshot));

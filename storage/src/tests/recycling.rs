@@ -9,12 +9,12 @@ use crate::{DumpLine, dump, salvage, verify};
 
 const SEGMENT: u64 = 16384;
 
-fn wide() -> Options {
+fn large_segment_options() -> Options {
     Options { segment_bytes: SEGMENT, ..options() }
 }
 
 fn recycling<F: Fs>(fs: &F, dir: &Path, segments: u64) -> Log<F> {
-    let mut log = Log::open(fs, dir, wide()).unwrap();
+    let mut log = Log::open(fs, dir, large_segment_options()).unwrap();
     log.wal.recycle_segments(segments * SEGMENT);
     log.hard_state(1, None);
     log
@@ -26,14 +26,14 @@ impl<F: Fs> Log<F> {
         let goal = self.wal.stats().rotations + count;
         while self.wal.stats().rotations < goal {
             self.entries(1, 1, 500);
-            self.settle();
+            self.sync_all();
         }
     }
 
     /// Purges all sealed segments.
     fn compact(&mut self) {
         self.snapshot(self.last.index.0, 1, false);
-        self.settle();
+        self.sync_all();
     }
 
     /// Fills three segments, purges them, and drops their maps.
@@ -100,7 +100,7 @@ fn a_segment_that_is_still_mapped_is_not_recycled() {
     assert_eq!(held.entry(Index(1)).unwrap(), entry(1, 1, 500));
     let last = log.last;
     drop(log);
-    assert_eq!(Log::open(&OsFs, dir.path(), wide()).unwrap().last, last);
+    assert_eq!(Log::open(&OsFs, dir.path(), large_segment_options()).unwrap().last, last);
 }
 
 #[test]
@@ -183,17 +183,17 @@ fn old_frames_in_a_recycled_segment_are_never_reported_as_a_torn_tail() {
     // Steps of 88 bytes, with a probe now and then.
     for step in 0..130 {
         log.entries(1, 1, 8);
-        log.settle();
+        log.sync_all();
         if step % 5 == 0 {
             log.push(Batch::default());
-            log.settle();
+            log.sync_all();
         }
         ends.push(SEGMENT - record::RESERVE - log.wal.room());
         for disk in [fs.kill(), fs.cut(Cut::LoseAll)] {
             assert_eq!(verify(disk.kill(), dir, |_| ()).unwrap().tail_bytes, 0, "step {step}");
             let show = |line| assert!(!matches!(line, DumpLine::End { what: Some(_), .. }), "{line:?}");
             dump(disk.kill(), dir, show).unwrap();
-            let recovered = Log::open(&disk, dir, wide()).unwrap().recovered;
+            let recovered = Log::open(&disk, dir, large_segment_options()).unwrap().recovered;
             assert_eq!((recovered.last, recovered.dropped_tail_bytes), (log.last, 0));
         }
     }
@@ -207,7 +207,7 @@ fn a_torn_tail_in_a_recycled_segment_is_reported() {
     let (last, end) = (log.last, (SEGMENT - record::RESERVE - log.wal.room()) as usize);
     let before = fs.peek(&segment(6)).unwrap();
     log.entries(3, 1, 1000);
-    log.settle();
+    log.sync_all();
     let after = fs.peek(&segment(6)).unwrap();
     // A part of the first header; that header and some payload; the later frames alone.
     for (kept, dropped) in [(0..1, 1), (0..100, 100), (1040..3120, 3120)] {
@@ -215,7 +215,7 @@ fn a_torn_tail_in_a_recycled_segment_is_reported() {
         bytes[kept.clone()].copy_from_slice(&after[kept]);
         let disk = fs.kill();
         disk.put(&segment(6), bytes);
-        let recovered = Log::open(&disk, Path::new(DIR), wide()).unwrap().recovered;
+        let recovered = Log::open(&disk, Path::new(DIR), large_segment_options()).unwrap().recovered;
         assert_eq!((recovered.last, recovered.dropped_tail_bytes), (last, dropped));
     }
 }
@@ -225,7 +225,7 @@ fn salvage_ignores_the_old_frames_of_a_recycled_segment() {
     let fs = ModelFs::new(1);
     let mut log = in_recycled_segment(&fs);
     log.entries(2, 1, 100);
-    log.settle();
+    log.sync_all();
     let disk = fs.kill();
     let sound = salvage(disk.kill(), Path::new(DIR), KEEP).unwrap().indexes();
     // In a damaged log every byte is scanned, also of the spare.

@@ -11,14 +11,14 @@ fn an_overwritten_entry_is_read_from_the_newest_sealed_segment() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(100, 1, 60);
-    log.settle();
+    log.sync_all();
     log.hard_state(2, None);
     log.truncate(50, 1);
     log.entries(100, 2, 60);
-    log.settle();
-    assert_eq!(log.older(50), entry(50, 1, 60));
-    assert_eq!(log.older(51), entry(51, 2, 60));
-    assert_eq!(log.older(100), entry(100, 2, 60));
+    log.sync_all();
+    assert_eq!(log.sealed_entry(50), entry(50, 1, 60));
+    assert_eq!(log.sealed_entry(51), entry(51, 2, 60));
+    assert_eq!(log.sealed_entry(100), entry(100, 2, 60));
 
     let log = open_model(&fs.kill()).unwrap();
     let expected: Vec<Entry> = entries(1..=50, 1, 60).into_iter().chain(entries(51..=150, 2, 60)).collect();
@@ -33,7 +33,7 @@ fn reading_an_absent_or_corrupted_entry_from_a_sealed_segment_is_an_error() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(100, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     let fs = fs.kill();
     let log = open_model(&fs).unwrap();
@@ -61,14 +61,14 @@ fn reading_an_absent_or_corrupted_entry_from_a_sealed_segment_is_an_error() {
 }
 
 /// A file that counts its reads, and fails those that reach `bad`.
-struct Worn {
+struct BadSectorFile {
     bytes: Bytes,
     bad: usize,
     reads: AtomicUsize,
     failed: AtomicUsize,
 }
 
-impl Mapped for Worn {
+impl Mapped for BadSectorFile {
     fn len(&self) -> usize {
         self.bytes.len()
     }
@@ -92,7 +92,7 @@ fn consecutive_entries_are_read_ahead_and_a_bad_sector_fails_only_its_entry() {
     // One of them is larger than what is read at once.
     for (count, len) in [(500, 100), (1, 70_000), (2_000, 100)] {
         log.entries(count, 1, len);
-        log.settle();
+        log.sync_all();
     }
     let (all, bytes) = (log.sealed[0].last(), Bytes::from(fs.peek(&segment(1)).unwrap()));
     let header = crate::segment::Header::decode(&bytes[..4096]).unwrap();
@@ -104,14 +104,14 @@ fn consecutive_entries_are_read_ahead_and_a_bad_sector_fails_only_its_entry() {
     let places = frames(&fs).into_iter().filter(|(segment, _, kind, _)| (*segment, *kind) == (1, "ENTRY"));
     places.zip(1..).for_each(|((_, offset, ..), index)| table.push(index..=index, offset));
     let read = |bad| {
-        let file = Arc::new(Worn { bytes: bytes.clone(), bad, reads: 0.into(), failed: 0.into() });
+        let file = Arc::new(BadSectorFile { bytes: bytes.clone(), bad, reads: 0.into(), failed: 0.into() });
         let seed = crate::record::ChecksumSeed::new(&header);
         let sealed = SealedSegment::new(segment(1), SegmentId(1), seed, table.clone(), file.clone());
         let found: Vec<_> = sealed.entries(Index(1)..=all).map(Result::ok).collect();
         (found, file.reads.load(Ordering::Relaxed), file.failed.load(Ordering::Relaxed))
     };
 
-    let mut expected: Vec<_> = (1..=all.0).map(|index| Some(log.older(index))).collect();
+    let mut expected: Vec<_> = (1..=all.0).map(|index| Some(log.sealed_entry(index))).collect();
     let (found, reads, _) = read(usize::MAX);
     assert!(all.0 > 1_000 && found == expected && reads < 10, "{reads} reads for {all} entries");
     expected[299] = None;

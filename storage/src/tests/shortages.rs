@@ -22,7 +22,7 @@ impl RefusingFs {
         *self.refusal.lock().unwrap() = Some((method, errno));
     }
 
-    fn admit(&self, method: &str) -> io::Result<()> {
+    fn fail_if_due(&self, method: &str) -> io::Result<()> {
         let due = self.refusal.lock().unwrap().take_if(|(refused, _)| *refused == method);
         due.map_or(Ok(()), |(_, errno)| Err(errno.into()))
     }
@@ -43,21 +43,21 @@ impl Fs for RefusingFs {
         self.inner.open(path, writable)
     }
     fn temp(&self, dir: &Path) -> io::Result<Self::Temp> {
-        self.admit("temp")?;
+        self.fail_if_due("temp")?;
         self.inner.temp(dir)
     }
     fn persist(&self, temp: Self::Temp, to: &Path) -> io::Result<Self::File> {
         self.inner.persist(temp, to)
     }
     fn retire(&self, path: &Path) -> io::Result<Self::Temp> {
-        self.admit("retire")?;
+        self.fail_if_due("retire")?;
         self.inner.retire(path)
     }
     fn remove(&self, path: &Path) -> io::Result<()> {
         self.inner.remove(path)
     }
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        self.admit("sync_dir")?;
+        self.fail_if_due("sync_dir")?;
         self.inner.sync_dir(dir)
     }
     fn lock(&self, path: &Path) -> Result<Self::Lock, LockError> {
@@ -111,7 +111,7 @@ fn a_purged_segment_that_cannot_be_kept_is_unlinked() {
         let (fs, mut log) = new_log();
         log.wal.recycle_segments(u64::MAX);
         log.entries(120, 1, 60);
-        log.settle();
+        log.sync_all();
         log.snapshot(100, 1, false);
         let _ = log.sync().unwrap();
         if let Some(errno) = refusal {
@@ -133,7 +133,7 @@ fn a_format_upgrade_that_finds_no_free_descriptor_is_done_at_the_next_open() {
     fs.refuse("temp", Errno::MFILE);
     // Entry 7 requires version 2.
     log.entries(7, 1, 20);
-    log.settle();
+    log.sync_all();
     assert_eq!(format_version(&fs.inner), 1);
     let after = fs.inner.kill();
     assert_eq!(open_model(&after).unwrap().all(), entries(1..=7, 1, 20));

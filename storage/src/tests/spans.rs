@@ -30,7 +30,7 @@ fn entries_of(log: &Log<ModelFs>) -> Vec<Entry> {
         let in_tail = log.recovered.tail.iter().find(|it| {
             it.position.index.0 - u64::from(it.payload[0]) <= index && index <= it.position.index.0
         });
-        let entry = in_tail.cloned().unwrap_or_else(|| log.older(index));
+        let entry = in_tail.cloned().unwrap_or_else(|| log.sealed_entry(index));
         let payload_len = if entry.position.index.0 == index { 300 } else { 0 };
         assert_eq!((meta.term, meta.payload_len), (entry.position.term, payload_len), "index {index}");
         found.push(entry);
@@ -54,11 +54,11 @@ fn spans_survive_rotation_truncation_and_power_cuts_whole() {
     let mut log = open_with_spans(&fs);
     log.hard_state(2, None);
     let mut written: Vec<Entry> = (0..40_u8).map(|at| append(&mut log, at.wrapping_mul(51), 1)).collect();
-    log.settle();
+    log.sync_all();
     written.truncate(20);
     log.truncate(written[19].position.index.0, 1);
     written.extend((0..20).map(|at| append(&mut log, at % 3, 2)));
-    log.settle();
+    log.sync_all();
     let first = &log.sealed[0];
     let read: Vec<Entry> = first.entries(Index(2)..=Index(60)).map(Result::unwrap).collect();
     assert_eq!(read, written[1..3], "each entry once, also the one that goes beyond the range");
@@ -85,12 +85,12 @@ fn the_first_span_upgrades_the_directory_format_even_after_a_full_disk() {
         let mut log = open_with_spans(&fs);
         log.hard_state(1, None);
         append(&mut log, 0, 1);
-        log.settle();
+        log.sync_all();
         assert_eq!(format_version(&fs), 1);
         fs.set_quota(is_full.then(|| fs.used()));
         append(&mut log, 1, 1);
         assert_eq!(format_version(&fs), if is_full { 1 } else { 3 }, "before the span is written");
-        log.settle();
+        log.sync_all();
         fs.set_quota(None);
         drop(log);
         let fs = fs.kill();
@@ -104,14 +104,14 @@ fn an_upgrade_of_the_format_that_found_no_space_is_repeated_in_the_next_segment(
     let fs = ModelFs::new(1);
     let mut log = open_with_spans(&fs);
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     fs.set_quota(Some(fs.used()));
     append(&mut log, 1, 1);
     assert_eq!(format_version(&fs), 1);
     fs.set_quota(None);
     for _ in 0..20 {
         append(&mut log, 1, 1);
-        log.settle();
+        log.sync_all();
     }
     assert_eq!(format_version(&fs), 3);
 }

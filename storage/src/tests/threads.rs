@@ -48,7 +48,7 @@ fn writes_continue_while_another_thread_creates_and_unlinks_segments() {
     let names = OsFs.list(temp.path()).unwrap();
     assert!(!names.contains(&crate::segment::file_name(SegmentId(1))), "{names:?}");
     // The maps outlive the files.
-    assert_eq!(log.older(1), entry(1, 1, 60));
+    assert_eq!(log.sealed_entry(1), entry(1, 1, 60));
     assert!(log.wal.stats().rotations > 10);
     drop(log);
     let log = Log::open(&OsFs, temp.path(), options()).unwrap();

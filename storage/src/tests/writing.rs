@@ -34,7 +34,7 @@ fn acknowledged_entries_survive_every_power_cut() {
     log.hard_state(1, None);
     for _ in 0..200 {
         log.entries(1, 1, 50);
-        log.settle();
+        log.sync_all();
     }
     assert!(log.wal.stats().rotations > 2);
     for (number, after) in fs.cuts(64, 7).enumerate() {
@@ -132,7 +132,7 @@ fn without_a_spare_the_log_fills_its_segment_and_then_waits() {
     assert_eq!(log.wal.stats(), stats);
 
     log.chores();
-    log.settle();
+    log.sync_all();
     let count = log.last.index.0;
     drop(log);
     assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=count, 1, 60));
@@ -149,7 +149,7 @@ fn a_write_retried_after_enospc_uses_a_spare_created_meanwhile() {
     assert!(log.sync().unwrap().waiting_for_spare && log.wal.no_space());
     log.chores();
     assert!(!log.sync().unwrap().waiting_for_spare && log.wal.queued());
-    log.settle();
+    log.sync_all();
     assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=60, 1, 60));
 }
 
@@ -161,9 +161,9 @@ fn segments_covered_by_a_snapshot_are_purged() {
     let mut most = 0;
     for round in 1..=30 {
         log.entries(50, 1, 60);
-        log.settle();
+        log.sync_all();
         log.snapshot(round * 50 - 3, 1, false);
-        log.settle();
+        log.sync_all();
         log.wal.idle().unwrap();
         log.chores();
         most = most.max(segments(&fs).len());
@@ -189,7 +189,7 @@ fn hard_states_alone_do_not_grow_the_directory() {
     let mut log = open_model(&fs).unwrap();
     for term in 1..=1000 {
         log.hard_state(term, Some(1));
-        log.settle();
+        log.sync_all();
         assert!(segments(&fs).len() <= 4);
     }
     assert!(log.wal.stats().rotations > 5);
@@ -226,9 +226,9 @@ fn an_installed_snapshot_empties_the_log() {
     log.hard_state(4, None);
     log.entries(60, 2, 60);
     log.snapshot(1000, 3, true);
-    log.settle();
+    log.sync_all();
     log.entries(3, 4, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     let log = open_model(&fs.kill()).unwrap();
     assert_eq!(log.recovered.snapshot.unwrap().position, Position::new(1000, 3));
@@ -245,7 +245,7 @@ fn an_installed_snapshot_may_reset_the_log_to_a_lower_index() {
     log.entries(60, 2, 60);
     log.snapshot(30, 3, true);
     log.entries(2, 4, 60);
-    log.settle();
+    log.sync_all();
     let log = open_model(&fs.kill()).unwrap();
     assert_eq!(log.recovered.last, Position::new(32, 4));
     assert_eq!(log.all(), entries(31..=32, 4, 60));
@@ -257,7 +257,7 @@ fn an_out_of_order_batch_is_refused_entirely() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(2, Some(1));
     log.entries(3, 2, 10);
-    log.settle();
+    log.sync_all();
     let snapshot = publish(&fs, Path::new(DIR), 3, 2);
     let mark = |position, reset| Some(SnapshotMark { snapshot: SnapshotId { position, ..snapshot }, reset });
     let hard_state = |term, vote: Option<u64>| Some(HardState { term: Term(term), vote: vote.map(NodeId) });
@@ -286,7 +286,7 @@ fn an_out_of_order_batch_is_refused_entirely() {
     let error = log.wal.push(9, batch).unwrap_err();
     assert!(matches!(error, StoreError::TooLarge { index: Index(4), len: 1025, max: 1024 }), "{error}");
     log.entries(1, 2, PAYLOAD_MAX as usize);
-    log.settle();
+    log.sync_all();
     // The log cannot be truncated below the current snapshot.
     log.snapshot(3, 2, false);
     let batch = Batch { truncate: Some(Position::new(2, 2)), ..Batch::default() };
@@ -304,7 +304,7 @@ fn the_log_refuses_all_calls_after_a_failed_write_or_sync() {
         let fs = ModelFs::new(1);
         let mut log = open_model(&fs).unwrap();
         log.hard_state(1, None);
-        log.settle();
+        log.sync_all();
         fs.fail(Fault { on: Some(on), after: 0, effect, lasting: false });
         log.entries(1, 1, 10);
         assert!(matches!(log.sync(), Err(StoreError::Io { .. })), "{effect:?}");
@@ -339,7 +339,7 @@ fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     log.chores();
     fs.set_quota(Some(fs.used() + 100));
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     assert!(!log.wal.no_space(), "a spare is left");
     while log.sync().unwrap().sealed.is_none() {
         log.entries(1, 1, 60);
@@ -363,7 +363,7 @@ fn a_full_disk_is_reported_and_the_log_resumes_when_space_is_freed() {
     log.wal.retry_chores();
     log.chores();
     assert!(!log.wal.no_space());
-    log.settle();
+    log.sync_all();
     let last = log.last;
     drop(log);
     assert_eq!(open_model(&fs.kill()).unwrap().recovered.last, last);
@@ -382,7 +382,7 @@ fn the_space_reported_on_a_nearly_full_disk_fits_and_leaves_room_for_a_vote() {
             log.snapshot(1, 1, false);
         }
         fs.set_quota(Some(fs.used() + options.segment_bytes + 100));
-        log.settle();
+        log.sync_all();
         let count = log.wal.places().expect("the disk is nearly full") / frame_len(length);
         assert!(count > 1, "the spare counts");
         for _ in 0..count.div_ceil(16) {
@@ -407,7 +407,7 @@ fn running_out_of_space_while_creating_a_spare_does_not_fail_the_log() {
         let files = fs.list(Path::new(DIR)).unwrap();
         assert!(!files.iter().any(|name| name.starts_with("tmp-")), "{files:?}");
         log.hard_state(1, None);
-        log.settle();
+        log.sync_all();
         log.wal.retry_chores();
         log.chores();
         assert!(!log.wal.no_space());
@@ -419,7 +419,7 @@ fn an_idle_log_syncs_its_last_synced_marker_once() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     assert_eq!(log.wal.stats().idle_syncs, 0);
     log.wal.idle().unwrap();
     log.wal.idle().unwrap();
@@ -476,12 +476,12 @@ fn larger_entries_are_accepted_after_the_payload_limit_is_raised() {
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
     log.entries(20, 1, 60);
-    log.settle();
+    log.sync_all();
     log.wal.allow(50_000);
     log.wal.allow(10);
     log.entries(3, 1, 50_000);
     log.entries(3, 1, 60);
-    log.settle();
+    log.sync_all();
     drop(log);
     let all = open_model(&fs).unwrap().all();
     assert_eq!((all.len(), all[22].payload.len()), (26, 50_000));
@@ -496,7 +496,7 @@ fn the_largest_entry_fits_into_the_smallest_segment() {
         log.hard_state(1, None);
         for _ in 0..12 {
             log.entries(1, 1, len);
-            log.settle();
+            log.sync_all();
         }
         drop(log);
         assert_eq!(open_model(&fs.kill()).unwrap().all(), entries(1..=12, 1, len));
@@ -509,7 +509,7 @@ fn a_purge_on_a_full_disk_triggers_a_new_attempt_to_create_a_spare() {
     let fs = ModelFs::new(1);
     let mut log = open_model(&fs).unwrap();
     log.hard_state(1, None);
-    log.settle();
+    log.sync_all();
     log.chores();
     fs.set_quota(Some(fs.used() + 500));
     for _ in 0..200 {
@@ -534,7 +534,7 @@ fn with_a_purge_due(fs: &ModelFs) -> Log<ModelFs> {
     let mut log = open_model(fs).unwrap();
     log.hard_state(1, None);
     log.entries(120, 1, 60);
-    log.settle();
+    log.sync_all();
     log.snapshot(100, 1, false);
     let _ = log.sync().unwrap();
     log

@@ -290,14 +290,14 @@ impl<F: Fs> ChoreContext<F> {
 
     fn make_spare(&self, id: SegmentId, sizes: &RangeInclusive<u64>) -> Result<Done<F>, IoFailure> {
         let failed = |op| IoFailure::without_effect(op, &self.dir);
-        let free = self.free()?;
+        let free = self.free_bytes()?;
         let capacity = capacity_within(sizes, free);
         let Some(free) = free.checked_sub(capacity) else {
             return Err(failed("make a segment in")(io::ErrorKind::StorageFull.into()));
         };
         let salt = segment::salt(&self.fs).map_err(failed("generate a salt for"))?;
         let header = Header { disk: self.disk, id, salt, capacity };
-        let file = segment::make(&self.fs, &self.dir, &header, &[], &self.progress)?;
+        let file = segment::create_segment(&self.fs, &self.dir, &header, &[], &self.progress)?;
         Ok(Done::Spare { spare: Spare { header, file }, free, recycled: false })
     }
 
@@ -306,14 +306,14 @@ impl<F: Fs> ChoreContext<F> {
         id: SegmentId,
         KeptSegment { used, file }: KeptSegment<F>,
     ) -> Result<Done<F>, IoFailure> {
-        let free = self.free()?;
+        let free = self.free_bytes()?;
         let header = Header { id, ..used.header };
         let file = segment::recycle(&self.fs, &self.dir, &header, file)?;
         sometimes!("a purged segment was recycled");
         Ok(Done::Spare { spare: Spare { header, file }, free, recycled: true })
     }
 
-    fn free(&self) -> Result<u64, IoFailure> {
+    fn free_bytes(&self) -> Result<u64, IoFailure> {
         self.fs
             .available_space(&self.dir)
             .map_err(IoFailure::without_effect("get the free space of", &self.dir))
@@ -331,7 +331,7 @@ impl<F: Fs> ChoreContext<F> {
     /// Unlinks or keeps the files one by one. Stops early, after at least one, if the writer is waiting for a spare. Kept files
     /// reach the pool only after the directory sync: a crash must not bring back the old name of a file with a new header.
     fn purge(&self, start: SegmentId, base: Position, mut keep: KeepPlan) -> Result<Done<F>, IoFailure> {
-        if !keep.segments.is_empty() && self.free()? < keep.free_min {
+        if !keep.segments.is_empty() && self.free_bytes()? < keep.free_min {
             keep.segments.clear();
         }
         let names = self.fs.list(&self.dir).map_err(IoFailure::without_effect("list", &self.dir))?;

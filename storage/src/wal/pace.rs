@@ -25,7 +25,7 @@ impl ChoreProgress {
     }
 
     /// Bytes that may be written before the next sync.
-    pub(crate) fn bytes(&self) -> usize {
+    pub(crate) fn sync_interval_bytes(&self) -> usize {
         if self.is_awaited() { AWAITED_SYNC_INTERVAL_BYTES } else { SYNC_INTERVAL_BYTES }
     }
 

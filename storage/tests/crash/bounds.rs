@@ -2,9 +2,9 @@
 
 use raftmap_storage::model::{Cut, ModelFs};
 
-use crate::world::{Act, World, open_and_read, segments};
+use crate::world::{LogStep, World, open_and_read, segments};
 
-use Act::*;
+use LogStep::*;
 
 fn files(fs: &ModelFs) -> Vec<Vec<u8>> {
     segments(fs).iter().map(|path| fs.peek(path).unwrap()).collect()
@@ -37,7 +37,7 @@ fn votes_alone_do_not_fill_the_disk() {
     }
     assert!(world.wal().stats().rotations > 5);
     let (_, state) = open_and_read(&world.fs.cut(Cut::LoseAll)).unwrap();
-    world.story.place(&state).unwrap();
+    world.history.find_state(&state).unwrap();
 }
 
 #[test]

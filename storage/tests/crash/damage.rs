@@ -7,16 +7,16 @@ use raftmap_storage::model::{Cut, ModelFs};
 use raftmap_storage::types::frame_len;
 use raftmap_storage::{OpenError, verify};
 
-use crate::story::{State, Story};
-use crate::world::{Act, World, dir, open_and_read, read_state, segments, try_open};
+use crate::story::{State, StateHistory};
+use crate::world::{LogStep, World, dir, open_and_read, read_state, segments, try_open};
 
-use Act::*;
+use LogStep::*;
 
 const HEADER: usize = 4096;
 
 /// The offsets that a refusal may report for damage at `byte`: the frame around it, the file's header, or any offset in a file
 /// that is not a segment.
-fn place(path: &Path, bytes: &[u8], byte: usize) -> RangeInclusive<usize> {
+fn reportable_offsets(path: &Path, bytes: &[u8], byte: usize) -> RangeInclusive<usize> {
     let segment = path.extension().is_some_and(|extension| extension == "wal");
     if !segment {
         return 0..=bytes.len(); // snapshot files and NODE have tests of their own for this
@@ -46,7 +46,7 @@ pub(crate) fn frames(bytes: &[u8]) -> Vec<(usize, usize)> {
 
 /// The result of opening a damaged log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum DamageOutcome {
     Same,
     LostUnacknowledged,
     LostAcknowledged,
@@ -54,14 +54,14 @@ pub(crate) enum Verdict {
 }
 
 /// A small log, and its undamaged state.
-pub(crate) struct Small {
+pub(crate) struct SmallLog {
     pub(crate) disk: ModelFs,
-    story: Story,
+    history: StateHistory,
     whole: State,
 }
 
 /// Two sealed segments, a third in use, a snapshot: some 20 KiB of frames, zeros and headers.
-pub(crate) const SCRIPT: &[Act] = &[
+pub(crate) const SCRIPT: &[LogStep] = &[
     Append(6, 300),
     Sync,
     Overwrite(2),
@@ -78,10 +78,10 @@ pub(crate) const SCRIPT: &[Act] = &[
     Sync,
 ];
 
-impl Small {
-    pub(crate) fn new(disk: &ModelFs, story: &Story) -> Self {
+impl SmallLog {
+    pub(crate) fn new(disk: &ModelFs, history: &StateHistory) -> Self {
         let (_, whole) = open_and_read(&disk.kill()).unwrap();
-        Self { disk: disk.kill(), story: story.clone(), whole }
+        Self { disk: disk.kill(), history: history.clone(), whole }
     }
 
     /// The log of [`SCRIPT`] after a clean stop and a power cut.
@@ -94,8 +94,8 @@ impl Small {
         let mut world = World::new(seed, false);
         world.run(&SCRIPT[..steps]).unwrap();
         world.run(&[Idle]).unwrap();
-        let (disk, story, _) = world.finish();
-        Self::new(&disk.cut(Cut::LoseAll), &story)
+        let (disk, history, _) = world.finish();
+        Self::new(&disk.cut(Cut::LoseAll), &history)
     }
 
     /// Every file, with its bytes.
@@ -106,14 +106,14 @@ impl Small {
 
     /// Opens `damaged`, whose file `path` (`bytes` before the damage) is damaged from `byte` on. The offline check must agree,
     /// and a refusal must report the location.
-    pub(crate) fn judge(
+    pub(crate) fn open_and_classify(
         &self,
         damaged: &ModelFs,
         path: &Path,
         bytes: &[u8],
         byte: usize,
         how: &str,
-    ) -> Verdict {
+    ) -> DamageOutcome {
         let fail = |what: String| -> ! { panic!("{how} at byte {byte} of {}: {what}", path.display()) };
         let offline = verify(damaged.kill(), dir(), |_| ()).map(|_| ()).map_err(|error| error.to_string());
         let opened = try_open(damaged);
@@ -124,19 +124,19 @@ impl Small {
             Ok((wal, recovered)) => {
                 drop(wal);
                 let state = read_state(&recovered).unwrap_or_else(|error| fail(error));
-                match self.story.place(&state) {
-                    Ok(_) if state == self.whole => Verdict::Same,
-                    Ok(_) => Verdict::LostUnacknowledged,
-                    Err(_) if self.story.states.contains(&state) => Verdict::LostAcknowledged,
+                match self.history.find_state(&state) {
+                    Ok(_) if state == self.whole => DamageOutcome::Same,
+                    Ok(_) => DamageOutcome::LostUnacknowledged,
+                    Err(_) if self.history.states.contains(&state) => DamageOutcome::LostAcknowledged,
                     Err(error) => fail(error),
                 }
             }
             Err(OpenError::Damaged(damage)) => {
-                let (places, named) = (place(path, bytes, byte), damage.path.display());
+                let (places, named) = (reportable_offsets(path, bytes, byte), damage.path.display());
                 if damage.path != path || !places.contains(&(damage.offset as usize)) {
                     fail(format!("refused, but named {named} at {}, not {places:?}", damage.offset));
                 }
-                Verdict::Refused
+                DamageOutcome::Refused
             }
             Err(error) => fail(format!("refused as {error}")),
         }

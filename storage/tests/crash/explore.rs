@@ -6,11 +6,11 @@ use std::collections::HashSet;
 use raftmap_storage::model::{Cut, ModelFs};
 use raftmap_storage::{OpenError, verify};
 
-use crate::story::{State, place};
-use crate::world::{Act, Moment, World, dir, open_and_read};
+use crate::story::{State, find_state};
+use crate::world::{LogStep, Moment, World, dir, open_and_read};
 use crate::{exhaustive, sample};
 
-use Act::*;
+use LogStep::*;
 
 /// The possible disks after a crash of `disk`: power cuts, also with torn sectors, and a killed process with and without its page
 /// cache.
@@ -32,13 +32,13 @@ impl Explorer {
     }
 
     fn is_new(&mut self, disk: &ModelFs, moment: &Moment) -> bool {
-        self.seen.insert((disk.fingerprint(), moment.story.acked, moment.story.states.len()))
+        self.seen.insert((disk.fingerprint(), moment.history.acked, moment.history.states.len()))
     }
 
     fn open(&mut self, disk: &ModelFs, moment: &Moment, when: &str) -> State {
         self.opened += 1;
         let opened = open_and_read(disk).map(|(_, state)| state);
-        let placed = opened.and_then(|state| moment.story.place(&state).map(|_| state));
+        let placed = opened.and_then(|state| moment.history.find_state(&state).map(|_| state));
         placed.unwrap_or_else(|error| {
             let (name, call, act) = (self.name, moment.call, moment.act);
             panic!("{error}\n{when}, after call {call} ({act:?})\ncargo test -p raftmap-storage --test crash {name}")
@@ -68,8 +68,8 @@ impl Explorer {
             Err(OpenError::Io { .. }) if as_found.files().is_empty() => {} // not even a directory
             Err(error) => panic!("{}: offline, after call {}: {error}", self.name, moment.call),
         }
-        for (call, photo) in disk.take_recorded_states() {
-            for again in outcomes(&photo, sample(6, 64), call) {
+        for (call, disk_state) in disk.take_recorded_states() {
+            for again in outcomes(&disk_state, sample(6, 64), call) {
                 if self.is_new(&again, moment) {
                     self.open(
                         &again,
@@ -84,12 +84,12 @@ impl Explorer {
             assert_eq!(later, state, "{}: the recovered state did not persist", self.name);
         }
         if self.opened.is_multiple_of(7) || exhaustive() {
-            self.use_it(&as_found, moment, &state);
+            self.check_writable(&as_found, moment, &state);
         }
     }
 
     /// Checks that the recovered log accepts writes, and keeps those that it acknowledges.
-    fn use_it(&mut self, disk: &ModelFs, moment: &Moment, state: &State) {
+    fn check_writable(&mut self, disk: &ModelFs, moment: &Moment, state: &State) {
         let mut world =
             World::take_over(disk.clone(), state).unwrap_or_else(|error| panic!("{}: {error}", self.name));
         let used = world.run(&[Append(2, 50), Vote, Sync]);
@@ -98,12 +98,13 @@ impl Explorer {
             let found = open_and_read(&world.fs.cut(cut)).map(|(_, found)| found);
             let found =
                 found.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
-            place(&world.story.states, world.story.acked, &found).unwrap_or_else(|error| panic!("{error}"));
+            place(&world.history.states, world.history.acked, &found)
+                .unwrap_or_else(|error| panic!("{error}"));
         }
     }
 }
 
-fn explore(name: &'static str, script: &[Act]) {
+fn explore(name: &'static str, script: &[LogStep]) {
     let mut world = World::new(1, true);
     world.run(script).unwrap_or_else(|error| panic!("{name}: {error}"));
     let (_, _, moments) = world.finish();

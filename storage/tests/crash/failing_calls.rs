@@ -6,12 +6,12 @@ use raftmap_storage::types::Batch;
 
 use crate::explore::outcomes;
 use crate::sample;
-use crate::story::{State, Story};
-use crate::world::{Act, World, open_and_read, try_open};
+use crate::story::{State, StateHistory};
+use crate::world::{LogStep, World, open_and_read, try_open};
 
-use Act::*;
+use LogStep::*;
 
-const SCRIPT: &[Act] = &[
+const SCRIPT: &[LogStep] = &[
     Append(3, 500),
     Sync,
     Chores,
@@ -56,7 +56,7 @@ fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
     let calls = fs.calls();
     for act in SCRIPT {
         if world.act(*act).is_err() {
-            check_latch(&mut world, *act, nth, effect);
+            check_failure_is_permanent(&mut world, *act, nth, effect);
             break;
         }
     }
@@ -64,7 +64,7 @@ fn run(nth: u64, effect: Effect) -> Option<(ModelFs, World)> {
 }
 
 /// After a failed sync or chore, every call on the log must fail.
-fn check_latch(world: &mut World, act: Act, nth: u64, effect: Effect) {
+fn check_failure_is_permanent(world: &mut World, act: LogStep, nth: u64, effect: Effect) {
     world.fs.heal();
     match act {
         Sync | SyncOnce | Chores | RunChore | Idle | GiveBack(_) => {
@@ -80,20 +80,20 @@ fn check_latch(world: &mut World, act: Act, nth: u64, effect: Effect) {
 }
 
 /// Opens the disk, and checks that its state is one of the history's.
-fn open_placed(disk: &ModelFs, story: &Story, when: &str) -> State {
+fn open_and_check_history(disk: &ModelFs, history: &StateHistory, when: &str) -> State {
     let opened = open_and_read(disk).map(|(_, state)| state);
-    let placed = opened.and_then(|state| story.place(&state).map(|_| state));
-    placed.unwrap_or_else(|error| panic!("{when}: {error}\nacknowledged: {}", story.acked))
+    let placed = opened.and_then(|state| history.find_state(&state).map(|_| state));
+    placed.unwrap_or_else(|error| panic!("{when}: {error}\nacknowledged: {}", history.acked))
 }
 
 fn check(nth: u64, effect: Effect) -> bool {
     let Some((_, world)) = run(nth, effect) else { return false };
-    let (story, disk) = (world.story, world.fs);
+    let (history, disk) = (world.history, world.fs);
     for after in outcomes(&disk, sample(6, 256), nth) {
         let when = format!("{effect:?} at call {nth}, then a crash");
-        let state = open_placed(&after, &story, &when);
+        let state = open_and_check_history(&after, &history, &when);
         for again in [after.cut(Cut::LoseAll), after.cut(Cut::KeepAll), after.kill_and_evict()] {
-            let later = open_placed(&again, &story, &when);
+            let later = open_and_check_history(&again, &history, &when);
             assert_eq!(later, state, "{when}: the recovered state did not persist");
         }
     }
@@ -102,8 +102,8 @@ fn check(nth: u64, effect: Effect) -> bool {
 
 fn check_every_call(effects: &[Effect]) {
     for effect in effects {
-        let struck = (0..).take_while(|nth| check(*nth, *effect)).count();
-        assert!(struck > 60, "{effect:?} was injected into only {struck} calls");
+        let injected = (0..).take_while(|nth| check(*nth, *effect)).count();
+        assert!(injected > 60, "{effect:?} was injected into only {injected} calls");
     }
 }
 
@@ -134,7 +134,7 @@ fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
     world
         .run(&[Append(6, 600), Sync, Snapshot(2), Sync, Chores, Append(5, 600), Sync, Append(1, 30)])
         .unwrap();
-    let (story, disk) = (world.story, world.fs);
+    let (history, disk) = (world.history, world.fs);
     for start in [disk.kill(), disk.cut(Cut::LoseAll), disk.cut(Cut::KeepAll), disk.cut(Cut::Some(1))] {
         for effect in EFFECTS {
             for nth in 0.. {
@@ -147,7 +147,7 @@ fn an_open_that_fails_at_any_call_can_be_repeated_without_loss() {
                 fs.heal();
                 for after in [fs.kill(), fs.kill_and_evict(), fs.cut(Cut::LoseAll), fs.cut(Cut::Some(nth))] {
                     let when = format!("{effect:?} at call {nth} of opening ({opened:?}), opened again");
-                    open_placed(&after, &story, &when);
+                    open_and_check_history(&after, &history, &when);
                 }
             }
         }
@@ -175,7 +175,7 @@ fn the_log_resumes_after_the_disk_fills_up_at_any_size() {
         assert!(full, "quota {quota} was never reached");
         let after = world.fs.cut(Cut::Some(quota));
         let (_, state) = open_and_read(&after).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
-        world.story.place(&state).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
+        world.history.find_state(&state).unwrap_or_else(|error| panic!("quota {quota}: {error}"));
         fs.set_quota(None);
         let went_on = world.run(&[Idle, Chores, Sync, Append(2, 600), Sync]);
         went_on.unwrap_or_else(|error| panic!("quota {quota}, then none: {error}"));

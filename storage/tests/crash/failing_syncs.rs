@@ -5,11 +5,11 @@ use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 
 use crate::explore::Explorer;
 use crate::sample;
-use crate::world::{Act, Moment, World};
+use crate::world::{LogStep, Moment, World};
 
-use Act::*;
+use LogStep::*;
 
-const SCRIPT: &[Act] = &[
+const SCRIPT: &[LogStep] = &[
     Append(2, 300),
     Sync,
     Append(1, 8),
@@ -40,26 +40,26 @@ const SCRIPT: &[Act] = &[
 fn run(on: Op, nth: u64, effect: Effect) -> Option<Moment> {
     let fs = ModelFs::new(5);
     fs.fail(Fault { on: Some(on), after: nth, effect, lasting: false });
-    let story = match World::on(fs.clone(), false) {
+    let history = match World::on(fs.clone(), false) {
         Ok(mut world) => {
             let _ = world.run(SCRIPT);
-            world.story
+            world.history
         }
-        Err(_) => crate::story::Story::default(),
+        Err(_) => crate::story::StateHistory::default(),
     };
-    (fs.count(on) > nth).then_some(Moment { disk: fs, call: nth, story, act: None })
+    (fs.count(on) > nth).then_some(Moment { disk: fs, call: nth, history, act: None })
 }
 
 fn explore(name: &'static str, on: Op, effect: impl Fn(u64) -> Effect) {
     let mut explorer = Explorer::new(name);
-    let mut struck = 0;
-    while let Some(moment) = run(on, struck, effect(struck)) {
+    let mut injected = 0;
+    while let Some(moment) = run(on, injected, effect(injected)) {
         // The process stops and restarts on its page cache, or the power fails first.
         explorer.crash(&moment);
-        struck += 1;
+        injected += 1;
     }
-    println!("{name}: {struck} syncs, {} opens", explorer.opened);
-    assert!(struck > 3, "{name} injected almost no faults");
+    println!("{name}: {injected} syncs, {} opens", explorer.opened);
+    assert!(injected > 3, "{name} injected almost no faults");
 }
 
 #[test]

@@ -37,7 +37,7 @@ fn write(wal: &mut Wal<ModelFs>, first: u64, items: &[Item]) {
 }
 
 /// The disk while a batch is written whose second frame begins a page; and the sizes of the two.
-fn front_and_back() -> (ModelFs, usize) {
+fn batch_across_page_boundary() -> (ModelFs, usize) {
     let fs = ModelFs::new(31);
     let (mut wal, _) = open_and_read(&fs);
     write(&mut wal, 1, &[item(1, 100)]);
@@ -45,13 +45,13 @@ fn front_and_back() -> (ModelFs, usize) {
     let front = (2 * PAGE - wal.durable().offset() - FRAME_HEADER) as usize;
     fs.record_states();
     write(&mut wal, 2, &[item(2, front), item(3, 100)]);
-    let photos = fs.take_recorded_states();
-    (photos[1].1.clone(), front)
+    let disk_states = fs.take_recorded_states();
+    (disk_states[1].1.clone(), front)
 }
 
 #[test]
 fn a_truncated_frame_does_not_reappear_after_a_failed_sync_during_recovery() {
-    let (written, front) = front_and_back();
+    let (written, front) = batch_across_page_boundary();
     let mut cut_off = 0;
     for torn in written.cuts(sample(60, 1 << 12), 1) {
         for nth in 0.. {

@@ -4,16 +4,16 @@ use raftmap_storage::model::{Effect, Fault, ModelFs};
 use raftmap_storage::{Options, Reclaim, Reclaimed};
 
 use crate::explore::Explorer;
-use crate::world::{Act, Moment, World, segments};
+use crate::world::{LogStep, Moment, World, segments};
 
-use Act::*;
+use LogStep::*;
 
 const OPTIONS: Options =
     Options { segment_bytes: 32 << 10, payload_max: 20_000, spares: 1, batch_bytes: 8192 };
-const COMPACT: &[Act] = &[GiveBack(Reclaim::Rotate), Snapshot(0), Sync, GiveBack(Reclaim::Purge)];
+const COMPACT: &[LogStep] = &[GiveBack(Reclaim::Rotate), Snapshot(0), Sync, GiveBack(Reclaim::Purge)];
 
-fn world(seed: u64, photos: bool) -> World {
-    World::growing(ModelFs::new(seed), OPTIONS, photos).unwrap()
+fn world(seed: u64, records_states: bool) -> World {
+    World::growing(ModelFs::new(seed), OPTIONS, records_states).unwrap()
 }
 
 /// The KiB of each segment and temporary file.
@@ -25,7 +25,7 @@ fn sizes(world: &World) -> Vec<usize> {
 }
 
 /// Grows by a full segment, by an entry larger than the spare, and shrinks with a spare, then with a stale one.
-fn script() -> Vec<Act> {
+fn script() -> Vec<LogStep> {
     let grow = [Append(3, 600), Sync, Chores, Append(1, 13_000), Sync, Chores];
     let again = [Append(2, 2_500), Sync, Chores, Kill];
     [&grow[..], COMPACT, &again, COMPACT, &[Append(1, 8), Sync]].concat()
@@ -107,7 +107,7 @@ fn io_errors_while_segments_grow_and_shrink_lose_no_acknowledged_state() {
             explorer.crash(&Moment {
                 disk: world.fs.clone(),
                 call: nth,
-                story: world.story.clone(),
+                history: world.history.clone(),
                 act: None,
             });
         }

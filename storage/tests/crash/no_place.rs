@@ -5,11 +5,11 @@ use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 
 use crate::explore::{Explorer, outcomes};
 use crate::sample;
-use crate::world::{Act, World, open_and_read};
+use crate::world::{LogStep, World, open_and_read};
 
-use Act::*;
+use LogStep::*;
 
-const SCRIPT: &[Act] = &[
+const SCRIPT: &[LogStep] = &[
     Append(3, 500),
     Sync,
     Append(6, 600),
@@ -27,7 +27,7 @@ const SCRIPT: &[Act] = &[
 ];
 
 /// A log whose `nth` write finds no room, once or until there is some.
-fn full(nth: u64, lasting: bool) -> Option<World> {
+fn log_with_full_disk(nth: u64, lasting: bool) -> Option<World> {
     let fs = ModelFs::new(nth + 1);
     let mut world = World::on(fs.clone(), true).expect("a disk without faults");
     fs.fail(Fault { on: Some(Op::WriteAt), after: nth, effect: Effect::Enospc, lasting });
@@ -38,7 +38,7 @@ fn full(nth: u64, lasting: bool) -> Option<World> {
     (!fs.take_injected_faults().is_empty()).then_some(world)
 }
 
-fn go_on(world: &mut World, nth: u64) {
+fn continue_writing(world: &mut World, nth: u64) {
     let went_on = world.run(&[Idle, Chores, Sync, Append(2, 600), Vote, Sync]);
     went_on.unwrap_or_else(|error| panic!("no room at write {nth}, and now there is: {error}"));
 }
@@ -46,30 +46,31 @@ fn go_on(world: &mut World, nth: u64) {
 #[test]
 fn a_write_that_hit_enospc_is_retried_and_survives_any_crash() {
     let mut explorer = Explorer::new("a_write_that_hit_enospc_is_retried");
-    let worlds = (0..).map_while(|nth| Some((nth, full(nth, false)?)));
-    let struck = worlds.map(|(nth, mut world)| {
-        go_on(&mut world, nth);
+    let worlds = (0..).map_while(|nth| Some((nth, log_with_full_disk(nth, false)?)));
+    let injected = worlds.map(|(nth, mut world)| {
+        continue_writing(&mut world, nth);
         let (_, _, moments) = world.finish();
         let every = sample(9, 1) as usize;
         moments.iter().skip(nth as usize % every).step_by(every).for_each(|moment| explorer.crash(moment));
     });
-    let struck = struck.count();
-    assert!(struck > 20 && explorer.opened > 500, "{struck} writes, {} opens", explorer.opened);
+    let injected = injected.count();
+    assert!(injected > 20 && explorer.opened > 500, "{injected} writes, {} opens", explorer.opened);
 }
 
 #[test]
 fn a_lasting_full_disk_loses_nothing_and_writes_resume_when_it_has_space() {
     for nth in 0.. {
-        let Some(mut world) = full(nth, true) else { break };
+        let Some(mut world) = log_with_full_disk(nth, true) else { break };
         let check = |world: &World, when: &str| {
             for after in outcomes(&world.fs, sample(6, 256), nth) {
-                let placed = open_and_read(&after).and_then(|(_, state)| world.story.place(&state).map(drop));
+                let placed =
+                    open_and_read(&after).and_then(|(_, state)| world.history.find_state(&state).map(drop));
                 placed.unwrap_or_else(|error| panic!("no room from write {nth} on, {when}: {error}"));
             }
         };
         check(&world, "and a crash");
         world.fs.heal();
-        go_on(&mut world, nth);
+        continue_writing(&mut world, nth);
         check(&world, "then some, and a crash");
     }
 }

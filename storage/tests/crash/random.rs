@@ -4,7 +4,7 @@ use raftmap_storage::model::{Cut, Effect, Fault, ModelFs, Op, Random};
 use raftmap_storage::{Options, marks};
 
 use crate::sample;
-use crate::world::{Act, World, attempt_open, open_and_read_with, options};
+use crate::world::{LogStep, World, attempt_open, open_and_read_with, options};
 
 /// Small segments that rotate all the time, or several pages with frames that end where pages do.
 fn pick_options(random: &mut Random) -> Options {
@@ -18,24 +18,24 @@ fn pick_size(random: &mut Random, payload_max: u32) -> usize {
     sizes[random.below(sizes.len() as u64) as usize].min(payload_max as usize)
 }
 
-fn pick_act(random: &mut Random, payload_max: u32) -> Act {
+fn pick_act(random: &mut Random, payload_max: u32) -> LogStep {
     match random.below(23) {
-        5 => Act::Span([1, 2, 255][random.below(3) as usize], pick_size(random, payload_max)),
-        0..=4 => Act::Append(1 + random.below(4) as usize, pick_size(random, payload_max)),
-        6 => Act::Append(1 + random.below(12) as usize, 600),
-        7 => Act::Vote,
-        8 => Act::Overwrite(random.below(6) as usize),
-        9 => Act::Truncate(random.below(4) as usize),
-        10 => Act::Snapshot(random.below(3) as usize),
-        11 => Act::Install(random.below(20)),
-        12..=14 => Act::Sync,
-        15 => Act::SyncOnce,
-        16 => Act::Chores,
-        17 => Act::Idle,
-        18 => Act::Reopen,
-        19 | 20 => Act::TakeChore,
-        21 => Act::RunChore,
-        _ => Act::Kill,
+        5 => LogStep::Span([1, 2, 255][random.below(3) as usize], pick_size(random, payload_max)),
+        0..=4 => LogStep::Append(1 + random.below(4) as usize, pick_size(random, payload_max)),
+        6 => LogStep::Append(1 + random.below(12) as usize, 600),
+        7 => LogStep::Vote,
+        8 => LogStep::Overwrite(random.below(6) as usize),
+        9 => LogStep::Truncate(random.below(4) as usize),
+        10 => LogStep::Snapshot(random.below(3) as usize),
+        11 => LogStep::Install(random.below(20)),
+        12..=14 => LogStep::Sync,
+        15 => LogStep::SyncOnce,
+        16 => LogStep::Chores,
+        17 => LogStep::Idle,
+        18 => LogStep::Reopen,
+        19 | 20 => LogStep::TakeChore,
+        21 => LogStep::RunChore,
+        _ => LogStep::Kill,
     }
 }
 
@@ -71,15 +71,15 @@ fn pick_crash(random: &mut Random, fs: &ModelFs) -> ModelFs {
 fn half_recovered(fs: &ModelFs, options: Options, random: &mut Random) -> Result<ModelFs, String> {
     if random.one_in(2) {
         fs.fail(pick_fault(random));
-        let struck = !attempt_open(fs, options)?;
+        let injected = !attempt_open(fs, options)?;
         fs.heal();
-        return Ok(if struck && random.one_in(2) { fs.kill() } else { pick_crash(random, fs) });
+        return Ok(if injected && random.one_in(2) { fs.kill() } else { pick_crash(random, fs) });
     }
     fs.record_states();
     open_and_read_with(fs, options).map(|_| ())?;
-    let photos = fs.take_recorded_states();
-    let (_, photo) = &photos[random.below(photos.len() as u64) as usize];
-    Ok(pick_crash(random, photo))
+    let disk_states = fs.take_recorded_states();
+    let (_, disk_state) = &disk_states[random.below(disk_states.len() as u64) as usize];
+    Ok(pick_crash(random, disk_state))
 }
 
 /// Crashes the log, and some of its recoveries, until one recovery completes.
@@ -91,10 +91,10 @@ fn crash_and_recover(world: &mut World, random: &mut Random) -> Result<(), Strin
     world.recover_on(fs)?;
     // The recovered state must persist through any crash before the next write.
     let (_, state) = open_and_read_with(&pick_crash(random, &world.fs), world.options)?;
-    if &state != world.story.now() {
+    if &state != world.history.now() {
         return Err(format!(
             "what was opened once did not stay\nopened: {:?}\nthen: {state:?}",
-            world.story.now()
+            world.history.now()
         ));
     }
     Ok(())

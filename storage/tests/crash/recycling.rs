@@ -3,28 +3,28 @@
 use raftmap_storage::Options;
 use raftmap_storage::model::{Cut, Effect, Fault, ModelFs};
 
-use crate::damage::{Small, Verdict, frames};
+use crate::damage::{DamageOutcome, SmallLog, frames};
 use crate::explore::Explorer;
 use crate::sample;
-use crate::world::{Act, Moment, World, segments};
+use crate::world::{LogStep, Moment, World, segments};
 
-use Act::*;
+use LogStep::*;
 
 /// Fills a segment and purges the one before it. Every round has its frames at the same offsets, so new frames end where old ones
 /// begin.
-const ROUND: &[Act] =
+const ROUND: &[LogStep] =
     &[TO_PAGE_END, Sync, Chores, Append(1, 600), Span(2, 600), Snapshot(0), Sync, Chores, Idle];
 /// With OPEN before it and SYNCED after it, this fills a page: no zeros are written behind it.
-const TO_PAGE_END: Act = Append(1, 3880);
+const TO_PAGE_END: LogStep = Append(1, 3880);
 /// More than one page of frames, since recycling clears the first.
 const SEGMENT: usize = 16384;
 
-fn world(seed: u64, photos: bool) -> World {
+fn world(seed: u64, records_states: bool) -> World {
     let options = Options { segment_bytes: SEGMENT as u64, payload_max: 4000, spares: 1, batch_bytes: 8192 };
-    World::with(ModelFs::new(seed), options, photos).unwrap()
+    World::with(ModelFs::new(seed), options, records_states).unwrap()
 }
 
-fn script() -> Vec<Act> {
+fn script() -> Vec<LogStep> {
     // No snapshot, and so no other directory sync, comes between this purge and the recycling of its file.
     let without_snapshot = [TO_PAGE_END, Sync, Chores, Overwrite(1), Append(2, 3880), Sync, Chores];
     [&ROUND.repeat(4)[..], &without_snapshot].concat()
@@ -83,7 +83,7 @@ fn io_errors_while_segments_are_recycled_lose_no_acknowledged_state() {
             explorer.crash(&Moment {
                 disk: world.fs.clone(),
                 call: nth,
-                story: world.story.clone(),
+                history: world.history.clone(),
                 act: None,
             });
         }
@@ -97,8 +97,8 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
     world.run(&ROUND.repeat(4)).unwrap();
     let earlier = world.fs.kill();
     world.run(&[TO_PAGE_END, Sync, Chores, Append(2, 600), Sync, Idle]).unwrap();
-    let (disk, story, _) = world.finish();
-    let small = Small::new(&disk.cut(Cut::LoseAll), &story);
+    let (disk, history, _) = world.finish();
+    let small = SmallLog::new(&disk.cut(Cut::LoseAll), &history);
     let in_use = |(_, bytes): &(_, Vec<u8>)| bytes.ends_with(b"RECYCLED") && bytes[4096] != 0;
     let mut named = small.files().into_iter().filter(|(path, _)| path.extension().is_some());
     let (path, bytes) = named.rfind(in_use).expect("the log ends in a recycled segment");
@@ -111,7 +111,10 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
     for byte in (4096..witness).step_by(sample(23, 1) as usize) {
         let flipped = small.disk.kill();
         assert!(flipped.flip(&path, byte, byte as u8 % 8));
-        assert_eq!(small.judge(&flipped, &path, &bytes, byte, "a flipped bit"), Verdict::Refused);
+        assert_eq!(
+            small.open_and_classify(&flipped, &path, &bytes, byte, "a flipped bit"),
+            DamageOutcome::Refused
+        );
     }
     for start in (4096..witness - 512).step_by(512) {
         let mut lost = bytes.clone();
@@ -119,6 +122,9 @@ fn damage_in_a_recycled_segment_is_not_taken_for_the_end_of_the_log() {
         let byte = (start..start + 512).find(|&at| lost[at] != bytes[at]).unwrap();
         let damaged = small.disk.kill();
         damaged.put(&path, lost);
-        assert_eq!(small.judge(&damaged, &path, &bytes, byte, "a lost write"), Verdict::Refused);
+        assert_eq!(
+            small.open_and_classify(&damaged, &path, &bytes, byte, "a lost write"),
+            DamageOutcome::Refused
+        );
     }
 }

@@ -72,7 +72,7 @@ impl State {
 
 /// The state after each queued frame, and the last acknowledged one.
 #[derive(Clone, Debug)]
-pub(crate) struct Story {
+pub(crate) struct StateHistory {
     pub(crate) states: Arc<Vec<State>>,
     /// Index of the last acknowledged state.
     pub(crate) acked: usize,
@@ -81,13 +81,13 @@ pub(crate) struct Story {
     serial: u64,
 }
 
-impl Default for Story {
+impl Default for StateHistory {
     fn default() -> Self {
         Self { states: Arc::new(vec![State::default()]), acked: 0, waiting: Vec::new(), serial: 0 }
     }
 }
 
-impl Story {
+impl StateHistory {
     /// A history that begins with an acknowledged state. New entries get serials that the state does not have.
     pub(crate) fn beginning_with(state: State) -> Self {
         let serial = state.items.iter().map(|item| item.serial).max().unwrap_or(0);
@@ -139,20 +139,20 @@ impl Story {
     }
 
     /// Continues from state `at`: the later states are lost, and must not reappear.
-    pub(crate) fn settle(&mut self, at: usize) {
+    pub(crate) fn continue_from(&mut self, at: usize) {
         Arc::make_mut(&mut self.states).truncate(at + 1);
         self.acked = at;
         self.waiting.clear();
     }
 
     /// The latest state that equals `found`, among those that recovery may find.
-    pub(crate) fn place(&self, found: &State) -> Result<usize, String> {
-        place(&self.states, self.acked, found)
+    pub(crate) fn find_state(&self, found: &State) -> Result<usize, String> {
+        find_state(&self.states, self.acked, found)
     }
 }
 
 /// Which of the states from `acked` on is `found`.
-pub(crate) fn place(states: &[State], acked: usize, found: &State) -> Result<usize, String> {
+pub(crate) fn find_state(states: &[State], acked: usize, found: &State) -> Result<usize, String> {
     if let Some(at) = (acked..states.len()).rev().find(|at| &states[*at] == found) {
         return Ok(at);
     }

@@ -6,11 +6,18 @@ use std::path::{Path, PathBuf};
 
 use raftmap_storage::model::SECTOR;
 
-use crate::damage::{SCRIPT, Small, Verdict};
+use crate::damage::{DamageOutcome, SCRIPT, SmallLog};
 use crate::sample;
 
 /// Replaces one sector; `None` if that changes nothing.
-fn replace(small: &Small, path: &Path, bytes: &[u8], sector: usize, by: &[u8], how: &str) -> Option<Verdict> {
+fn replace(
+    small: &SmallLog,
+    path: &Path,
+    bytes: &[u8],
+    sector: usize,
+    by: &[u8],
+    how: &str,
+) -> Option<DamageOutcome> {
     let start = sector * SECTOR;
     let old = &bytes[start..bytes.len().min(start + SECTOR)];
     let first = old.iter().zip(by).position(|(old, new)| old != new)?;
@@ -20,7 +27,7 @@ fn replace(small: &Small, path: &Path, bytes: &[u8], sector: usize, by: &[u8], h
         bytes[start..start + length].copy_from_slice(&by[..length]);
         true
     });
-    Some(small.judge(&damaged, path, bytes, start + first, how))
+    Some(small.open_and_classify(&damaged, path, bytes, start + first, how))
 }
 
 /// The file that the log ends in, and its last sector with a frame in it.
@@ -34,7 +41,7 @@ fn last_sector(files: &[(PathBuf, Vec<u8>)]) -> (PathBuf, usize) {
 }
 
 /// Counts the refusals when each sector is replaced with the versions that `by` gives.
-fn refused(small: &Small, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &str) -> usize {
+fn refused(small: &SmallLog, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &str) -> usize {
     let files = small.files();
     let end = last_sector(&files);
     let mut refused = 0;
@@ -42,9 +49,9 @@ fn refused(small: &Small, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &str) 
         for sector in 0..bytes.len().div_ceil(SECTOR) {
             for new in by(path, sector) {
                 match replace(small, path, bytes, sector, &new, how) {
-                    Some(Verdict::Refused) => refused += 1,
-                    Some(Verdict::Same) | None => {}
-                    Some(Verdict::LostAcknowledged | Verdict::LostUnacknowledged) => {
+                    Some(DamageOutcome::Refused) => refused += 1,
+                    Some(DamageOutcome::Same) | None => {}
+                    Some(DamageOutcome::LostAcknowledged | DamageOutcome::LostUnacknowledged) => {
                         assert_eq!((path.clone(), sector), end, "{how}: acknowledged state is lost");
                     }
                 }
@@ -56,7 +63,7 @@ fn refused(small: &Small, by: impl Fn(&Path, usize) -> Vec<Vec<u8>>, how: &str) 
 
 #[test]
 fn a_zeroed_sector_is_refused_or_harmless() {
-    let small = Small::cleanly_stopped(14);
+    let small = SmallLog::cleanly_stopped(14);
     assert!(refused(&small, |_, _| vec![vec![0; SECTOR]], "a lost write") > 10);
 }
 
@@ -64,7 +71,8 @@ fn a_zeroed_sector_is_refused_or_harmless() {
 #[test]
 fn a_sector_with_its_older_content_is_refused_or_harmless() {
     const SEED: u64 = 17;
-    let earlier: Vec<_> = (0..SCRIPT.len()).map(|steps| Small::stopped_after(SEED, steps).files()).collect();
+    let earlier: Vec<_> =
+        (0..SCRIPT.len()).map(|steps| SmallLog::stopped_after(SEED, steps).files()).collect();
     let versions = |path: &Path, sector: usize| {
         let then = earlier.iter().filter_map(|files| files.iter().find(|(then, _)| then == path));
         let mut versions: Vec<Vec<u8>> = then
@@ -75,12 +83,12 @@ fn a_sector_with_its_older_content_is_refused_or_harmless() {
         versions.dedup();
         versions
     };
-    assert!(refused(&Small::cleanly_stopped(SEED), versions, "an older version") > 5);
+    assert!(refused(&SmallLog::cleanly_stopped(SEED), versions, "an older version") > 5);
 }
 
 #[test]
 fn a_misdirected_sector_is_refused_or_harmless() {
-    let small = Small::cleanly_stopped(15);
+    let small = SmallLog::cleanly_stopped(15);
     let files = small.files();
     let sectors: Vec<&[u8]> = files.iter().flat_map(|(_, bytes)| bytes.chunks(SECTOR)).collect();
     let step = sample(5, 1) as usize;
@@ -93,7 +101,7 @@ fn a_misdirected_sector_is_refused_or_harmless() {
 /// As the previous test, by whole frames: each is copied over each other frame of its file.
 #[test]
 fn a_frame_copied_over_another_frame_is_refused() {
-    let small = Small::cleanly_stopped(16);
+    let small = SmallLog::cleanly_stopped(16);
     let mut moved = 0;
     for (path, bytes) in small.files().iter().filter(|(path, _)| path.ends_with("seg-0000000000000001.wal")) {
         let starts = crate::damage::frames(bytes);
@@ -104,8 +112,12 @@ fn a_frame_copied_over_another_frame_is_refused() {
                     bytes.copy_within(*from..from + length, *to);
                     true
                 });
-                let verdict = small.judge(&damaged, path, bytes, *to, "a frame from elsewhere");
-                assert_eq!(verdict, Verdict::Refused, "the frame at {from} at the place of the one at {to}");
+                let verdict = small.open_and_classify(&damaged, path, bytes, *to, "a frame from elsewhere");
+                assert_eq!(
+                    verdict,
+                    DamageOutcome::Refused,
+                    "the frame at {from} at the place of the one at {to}"
+                );
                 moved += 1;
             }
         }

@@ -13,7 +13,7 @@ use raftmap_storage::{
     Chore, ChoreDone, Identity, OpenError, Options, Reclaim, Recovered, Wal, find, open, open_keeping,
 };
 
-use crate::story::{Item, State, Story};
+use crate::story::{Item, State, StateHistory};
 
 pub(crate) const DIR: &str = "/data";
 
@@ -35,7 +35,7 @@ pub(crate) fn options() -> Options {
 
 /// One step of a script.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Act {
+pub(crate) enum LogStep {
     /// Queues this many entries of this many bytes, as one batch.
     Append(usize, usize),
     /// Queues one entry that spans so many indexes before its own, of so many bytes.
@@ -77,9 +77,9 @@ pub(crate) enum Act {
 pub(crate) struct Moment {
     pub(crate) disk: ModelFs,
     pub(crate) call: u64,
-    pub(crate) story: Story,
+    pub(crate) history: StateHistory,
     /// The step that was running.
-    pub(crate) act: Option<Act>,
+    pub(crate) act: Option<LogStep>,
 }
 
 /// A log and its history.
@@ -89,13 +89,13 @@ pub(crate) struct World {
     /// Whether the segments grow from the smallest size to that of `options`.
     grows: bool,
     pub(crate) wal: Option<Wal<ModelFs>>,
-    pub(crate) story: Story,
+    pub(crate) history: StateHistory,
     next_number: u64,
     /// The history as of certain calls of `fs`, oldest first.
-    known: Vec<(u64, Story, Option<Act>)>,
+    known: Vec<(u64, StateHistory, Option<LogStep>)>,
     pub(crate) moments: Vec<Moment>,
-    photos: bool,
-    acting: Option<Act>,
+    records_states: bool,
+    acting: Option<LogStep>,
     /// A chore that another thread has taken, and one that it has finished.
     chore: Option<Chore<ModelFs>>,
     done: Option<ChoreDone<ModelFs>>,
@@ -169,12 +169,12 @@ pub(crate) fn open_and_read_with(fs: &ModelFs, options: Options) -> Result<(Wal<
 pub(crate) fn attempt_open(fs: &ModelFs, options: Options) -> Result<bool, String> {
     match open_and_read_with(fs, options) {
         Ok(_) => Ok(true),
-        Err(_) if was_struck(fs) => Ok(false),
+        Err(_) if was_fault_injected(fs) => Ok(false),
         Err(error) => Err(format!("a sound disk does not open: {error}")),
     }
 }
 
-fn was_struck(fs: &ModelFs) -> bool {
+fn was_fault_injected(fs: &ModelFs) -> bool {
     !fs.take_injected_faults().is_empty()
 }
 
@@ -190,48 +190,48 @@ pub(crate) fn segments(fs: &ModelFs) -> Vec<PathBuf> {
 
 impl World {
     /// A log in a new directory. With `records_states`, every moment is recorded from the first call on.
-    pub(crate) fn new(seed: u64, photos: bool) -> Self {
-        Self::on(ModelFs::new(seed), photos).expect("a disk without faults")
+    pub(crate) fn new(seed: u64, records_states: bool) -> Self {
+        Self::on(ModelFs::new(seed), records_states).expect("a disk without faults")
     }
 
     /// A log on `fs`, which is empty or has no acknowledged state.
-    pub(crate) fn on(fs: ModelFs, photos: bool) -> Result<Self, String> {
-        Self::with(fs, options(), photos)
+    pub(crate) fn on(fs: ModelFs, records_states: bool) -> Result<Self, String> {
+        Self::with(fs, options(), records_states)
     }
 
     /// The same, with other options than the usual ones.
-    pub(crate) fn with(fs: ModelFs, options: Options, photos: bool) -> Result<Self, String> {
-        let mut world = Self { options, ..Self::closed(fs, photos) };
+    pub(crate) fn with(fs: ModelFs, options: Options, records_states: bool) -> Result<Self, String> {
+        let mut world = Self { options, ..Self::closed(fs, records_states) };
         world.open()?;
         Ok(world)
     }
 
     /// The same, with segments that grow to those of `options`.
-    pub(crate) fn growing(fs: ModelFs, options: Options, photos: bool) -> Result<Self, String> {
-        let mut world = Self { options, grows: true, ..Self::closed(fs, photos) };
+    pub(crate) fn growing(fs: ModelFs, options: Options, records_states: bool) -> Result<Self, String> {
+        let mut world = Self { options, grows: true, ..Self::closed(fs, records_states) };
         world.open()?;
         Ok(world)
     }
 
     /// Continues on `fs`, which holds `state`, with a history that begins there.
     pub(crate) fn take_over(fs: ModelFs, state: &State) -> Result<Self, String> {
-        let story = Story::beginning_with(state.clone());
-        let mut world = Self { story, ..Self::closed(fs, false) };
+        let history = StateHistory::beginning_with(state.clone());
+        let mut world = Self { history, ..Self::closed(fs, false) };
         world.open()?;
         Ok(world)
     }
 
-    fn closed(fs: ModelFs, photos: bool) -> Self {
+    fn closed(fs: ModelFs, records_states: bool) -> Self {
         Self {
             fs,
             options: options(),
             grows: false,
             wal: None,
-            story: Story::default(),
+            history: StateHistory::default(),
             next_number: 1,
             known: Vec::new(),
             moments: Vec::new(),
-            photos,
+            records_states,
             acting: None,
             chore: None,
             done: None,
@@ -247,7 +247,7 @@ impl World {
 
     /// Opens the log. The history continues from the recovered state.
     fn open(&mut self) -> Result<(), String> {
-        if self.photos {
+        if self.records_states {
             self.fs.record_states();
         }
         self.note();
@@ -257,16 +257,16 @@ impl World {
             wal.grow_to(self.options).map_err(text)?;
         }
         wal.recycle_segments(2 * self.options.segment_bytes);
-        let at = self.story.place(&state)?;
-        self.story.settle(at);
+        let at = self.history.find_state(&state)?;
+        self.history.continue_from(at);
         self.note();
         self.wal = Some(wal);
         Ok(())
     }
 
     fn note(&mut self) {
-        if self.photos {
-            self.known.push((self.fs.calls(), self.story.clone(), self.acting));
+        if self.records_states {
+            self.known.push((self.fs.calls(), self.history.clone(), self.acting));
         }
     }
 
@@ -276,55 +276,57 @@ impl World {
         let known = std::mem::take(&mut self.known);
         for (call, disk) in self.fs.take_recorded_states() {
             let last = known.iter().rev().find(|(at, ..)| *at <= call);
-            let (_, story, act) = last.expect("noted before the first call").clone();
-            self.moments.push(Moment { disk, call, story, act });
+            let (_, history, act) = last.expect("noted before the first call").clone();
+            self.moments.push(Moment { disk, call, history, act });
         }
     }
 
     /// Ends the script: all its moments.
-    pub(crate) fn finish(mut self) -> (ModelFs, Story, Vec<Moment>) {
+    pub(crate) fn finish(mut self) -> (ModelFs, StateHistory, Vec<Moment>) {
         self.close();
-        (self.fs, self.story, self.moments)
+        (self.fs, self.history, self.moments)
     }
 
     /// Performs the steps; ends at the first that fails.
-    pub(crate) fn run(&mut self, script: &[Act]) -> Result<(), String> {
+    pub(crate) fn run(&mut self, script: &[LogStep]) -> Result<(), String> {
         script.iter().try_for_each(|act| self.act(*act))
     }
 
-    pub(crate) fn act(&mut self, act: Act) -> Result<(), String> {
+    pub(crate) fn act(&mut self, act: LogStep) -> Result<(), String> {
         self.acting = Some(act);
         self.note();
         match act {
-            Act::Append(count, size) => self.append(&vec![0; count], size),
-            Act::Span(earlier, size) => self.append(&[earlier], size),
-            Act::Vote => self.batch(None, &[], 0, true),
-            Act::Overwrite(back) => self.batch(Some(back), &[0], 40, true),
-            Act::Truncate(back) => self.batch(Some(back), &[], 0, false),
-            Act::Snapshot(back) => self.snapshot(back),
-            Act::Install(beyond) => self.install(beyond),
-            Act::Sync => self.sync_all(),
-            Act::SyncOnce => self.sync().map(|_| ()),
-            Act::Chores => self.chores(),
-            Act::TakeChore => {
+            LogStep::Append(count, size) => self.append(&vec![0; count], size),
+            LogStep::Span(earlier, size) => self.append(&[earlier], size),
+            LogStep::Vote => self.batch(None, &[], 0, true),
+            LogStep::Overwrite(back) => self.batch(Some(back), &[0], 40, true),
+            LogStep::Truncate(back) => self.batch(Some(back), &[], 0, false),
+            LogStep::Snapshot(back) => self.snapshot(back),
+            LogStep::Install(beyond) => self.install(beyond),
+            LogStep::Sync => self.sync_all(),
+            LogStep::SyncOnce => self.sync().map(|_| ()),
+            LogStep::Chores => self.chores(),
+            LogStep::TakeChore => {
                 self.chore = self.chore.take().or_else(|| self.wal.as_mut()?.next_chore());
                 Ok(())
             }
-            Act::RunChore => self.run_chore(),
-            Act::GiveBack(step) => self.give_back(step),
-            Act::Idle => self.quiet(),
-            Act::Reopen => self.wal().idle().map_err(text).and_then(|()| self.recover_on(self.fs.clone())),
-            Act::Kill => self.recover_on(self.fs.kill()),
-            Act::PowerCut(seed) => self.recover_on(self.fs.cut(Cut::Some(seed))),
+            LogStep::RunChore => self.run_chore(),
+            LogStep::GiveBack(step) => self.give_back(step),
+            LogStep::Idle => self.go_idle(),
+            LogStep::Reopen => {
+                self.wal().idle().map_err(text).and_then(|()| self.recover_on(self.fs.clone()))
+            }
+            LogStep::Kill => self.recover_on(self.fs.kill()),
+            LogStep::PowerCut(seed) => self.recover_on(self.fs.cut(Cut::Some(seed))),
         }
     }
 
     /// Runs a step on a disk that may have a fault scheduled. `false`: the fault failed the log. An error without a fault is a
     /// bug.
-    pub(crate) fn attempt(&mut self, act: Act) -> Result<bool, String> {
+    pub(crate) fn attempt(&mut self, act: LogStep) -> Result<bool, String> {
         match self.act(act) {
             Ok(()) => Ok(true),
-            Err(_) if was_struck(&self.fs) => Ok(false),
+            Err(_) if was_fault_injected(&self.fs) => Ok(false),
             Err(error) => Err(format!("{act:?} failed on a sound disk: {error}")),
         }
     }
@@ -334,12 +336,12 @@ impl World {
     }
 
     fn append(&mut self, earlier: &[u8], size: usize) -> Result<(), String> {
-        self.batch(None, earlier, size, self.story.now().hard_state.term.0 == 0)
+        self.batch(None, earlier, size, self.history.now().hard_state.term.0 == 0)
     }
 
     /// One batch: a new term if `vote`, a truncation if `back`, and an entry of that term for each number of `earlier` indexes.
     fn batch(&mut self, back: Option<usize>, earlier: &[u8], size: usize, vote: bool) -> Result<(), String> {
-        let mut state = self.story.now().clone();
+        let mut state = self.history.now().clone();
         let mut batch = Batch::default();
         if vote {
             state.hard_state = HardState {
@@ -355,7 +357,7 @@ impl World {
         }
         let mut items = Vec::new();
         for earlier in earlier {
-            let (entry, item) = self.story.propose(last, state.hard_state.term, size, *earlier);
+            let (entry, item) = self.history.propose(last, state.hard_state.term, size, *earlier);
             last = entry.position;
             batch.entries.push(entry);
             items.push(item);
@@ -366,13 +368,13 @@ impl World {
     fn push(&mut self, batch: Batch, items: &[Item]) -> Result<(), String> {
         let number = self.next_number;
         self.next_number += 1;
-        self.story.push(number, &batch, items);
+        self.history.push(number, &batch, items);
         self.note();
         self.wal().push(number, batch).map_err(text)
     }
 
     fn snapshot(&mut self, back: usize) -> Result<(), String> {
-        let state = self.story.now();
+        let state = self.history.now();
         let position = state.back(back);
         if position == state.base() {
             return Ok(());
@@ -383,7 +385,7 @@ impl World {
     }
 
     fn install(&mut self, beyond: u64) -> Result<(), String> {
-        let state = self.story.now();
+        let state = self.history.now();
         let term = state.hard_state.term.next();
         // A snapshot needs at least one entry.
         let position = Position { index: Index((state.last().index.0 + beyond).max(1)), term };
@@ -405,7 +407,7 @@ impl World {
     fn sync(&mut self) -> Result<bool, String> {
         let synced = self.wal().sync().map_err(text)?;
         if let Some(through) = synced.through {
-            self.story.acknowledge(through);
+            self.history.acknowledge(through);
         }
         self.note();
         Ok(!synced.waiting_for_spare)
@@ -442,7 +444,7 @@ impl World {
     }
 
     /// The log has been idle for a while.
-    fn quiet(&mut self) -> Result<(), String> {
+    fn go_idle(&mut self) -> Result<(), String> {
         self.wal().retry_chores();
         self.wal().idle().map_err(text)
     }

@@ -6,9 +6,9 @@ use std::panic::catch_unwind;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    let mut words = std::env::args().skip(1);
-    let target = words.next().unwrap_or_default();
-    let failed: Vec<_> = words
+    let mut args = std::env::args().skip(1);
+    let target = args.next().unwrap_or_default();
+    let failed: Vec<_> = args
         .filter(|file| {
             let data = std::fs::read(file).unwrap();
             catch_unwind(|| raftmap_fuzz_targets::run(&target, &data)).is_err()

@@ -40,7 +40,7 @@ fn main() {
     certificates();
     ["wal_ops", "raft_step", "session_table"].into_iter().for_each(noise);
     // The choices from which messages are generated.
-    noise_behind("message", &[128]);
+    noise_with_prefix("message", &[128]);
 }
 
 fn save(target: &str, name: &str, parts: &[&[u8]]) {
@@ -93,10 +93,10 @@ fn spans() {
 
 /// Targets that read any bytes as steps begin with random bytes.
 fn noise(target: &str) {
-    noise_behind(target, &[]);
+    noise_with_prefix(target, &[]);
 }
 
-fn noise_behind(target: &str, head: &[u8]) {
+fn noise_with_prefix(target: &str, head: &[u8]) {
     let mut state = 7_u64;
     for number in 0..12 {
         let mut byte = || {

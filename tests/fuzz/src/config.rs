@@ -34,9 +34,9 @@ mod size;
 pub(crate) fn config(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
     match kind % 8 {
-        0 => text(bytes, one_size),
-        1 => text(bytes, one_duration),
-        2 => text(bytes, list_of_members),
+        0 => text(bytes, check_size),
+        1 => text(bytes, check_duration),
+        2 => text(bytes, check_member_list),
         3 => settings(Input::new(bytes)),
         4 => text(bytes, name),
         5 | 6 => certificate(bytes),
@@ -49,7 +49,7 @@ fn text(bytes: &[u8], read: fn(&str)) {
     memory::within(8 * text.len() + memory::SLACK, "a word of the command line", || read(text));
 }
 
-fn one_size(text: &str) {
+fn check_size(text: &str) {
     let Ok(bytes) = size::parse(text) else { return };
     let shown = size::format_bytes(bytes);
     if !shown.contains('.') {
@@ -62,7 +62,7 @@ fn one_size(text: &str) {
     }
 }
 
-fn one_duration(text: &str) {
+fn check_duration(text: &str) {
     let Ok(time) = duration::parse(text) else { return };
     assert!(time <= Duration::from_secs(365 * 24 * 3600), "{text} is {time:?}");
     assert_eq!(duration::parse(&format!("{}ms", time.as_millis())), Ok(time), "{text}");
@@ -70,7 +70,7 @@ fn one_duration(text: &str) {
     assert!(duration::parse_millisecond_setting(text).ok().is_none_or(|same| same == time), "{text}");
 }
 
-fn list_of_members(text: &str) {
+fn check_member_list(text: &str) {
     let listed: Result<Vec<_>, _> = text.split(',').map(members::parse).collect();
     let Ok(listed) = listed else { return };
     let Ok(members) = members::collect_by_id(listed.clone()) else { return };
@@ -94,7 +94,7 @@ fn settings(mut input: Input<'_>) {
     let mut config = NodeConfig::new(input.number(), "d", SocketAddr::from(([127, 0, 0, 1], 1)));
     let mut time = || Duration::from_millis(input.number());
     config.timing = Timing { heartbeat: time(), election_min: time(), election_max: time() };
-    config.max_raft_state = input.yes().then(|| input.number());
+    config.max_raft_state = input.coin().then(|| input.number());
     let mut word = || input.number() as u32;
     config.limits = Limits {
         key_bytes: word(),
@@ -181,7 +181,7 @@ fn hellos(mut input: Input<'_>) {
     };
     let mut theirs = ours.clone();
     let authenticated = NodeId(input.number());
-    theirs.node = if input.yes() { authenticated } else { NodeId(input.number()) };
+    theirs.node = if input.coin() { authenticated } else { NodeId(input.number()) };
     let differs = input.byte();
     let flip = 1 << (input.byte() % 8);
     if differs & 1 != 0 {

@@ -16,12 +16,12 @@ pub(crate) fn frame(data: &[u8]) {
     let stream = input.rest();
     check(stream, piece, limit);
     // Few inputs have valid checksums, so test again with the checksums fixed.
-    check(&sealed(stream), piece, limit);
-    come_back(Input::new(stream), piece);
+    check(&with_valid_headers(stream), piece, limit);
+    check_round_trip(Input::new(stream), piece);
 }
 
 /// Frames of any kinds and bytes. The limit is that of the longest.
-fn come_back(mut input: Input<'_>, piece: usize) {
+fn check_round_trip(mut input: Input<'_>, piece: usize) {
     let (mut sent, mut stream) = (Vec::new(), Vec::new());
     while !input.is_empty() {
         let (kind, length) = (FIRST_USER_KIND + input.byte() % 4, usize::from(input.byte()));
@@ -74,7 +74,7 @@ fn decode(stream: &[u8], piece: usize, limit: usize) -> End {
 }
 
 /// The stream with every header made valid. Kind and length stay, as far as there are bytes.
-fn sealed(stream: &[u8]) -> Vec<u8> {
+fn with_valid_headers(stream: &[u8]) -> Vec<u8> {
     let mut out = Vec::new();
     let mut rest = stream;
     while let Some((claimed, behind)) = rest.split_first_chunk::<HEADER_LEN>() {

@@ -31,7 +31,7 @@ impl<'a> Input<'a> {
         u16::from_le_bytes([self.byte(), self.byte()])
     }
 
-    pub(crate) fn yes(&mut self) -> bool {
+    pub(crate) fn coin(&mut self) -> bool {
         self.byte() & 1 == 1
     }
 

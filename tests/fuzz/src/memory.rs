@@ -9,9 +9,9 @@ static HEAP: PeakAlloc = PeakAlloc;
 pub const SLACK: usize = 64 * 1024;
 
 /// Does `work`, which may take `bound` bytes of heap at a time beyond what is there before.
-pub fn within<T>(bound: usize, what: &str, work: impl FnOnce() -> T) -> T {
+pub fn within<T>(bound: usize, label: &str, work: impl FnOnce() -> T) -> T {
     let (result, taken) = taken(work);
-    assert!(taken <= bound, "{what}: {taken} bytes of heap, {bound} are allowed");
+    assert!(taken <= bound, "{label}: {taken} bytes of heap, {bound} are allowed");
     result
 }
 

@@ -33,8 +33,8 @@ const TRANSACTION: usize = 120;
 pub(crate) fn message(data: &[u8]) {
     let Some((&kind, bytes)) = data.split_first() else { return };
     match kind {
-        192.. => made(bytes),
-        128.. => made_otherwise(Input::new(bytes)),
+        192.. => check_generated_peer_message(bytes),
+        128.. => check_generated_messages(Input::new(bytes)),
         10 => check(bytes, 2, Note::decode, Note::encode, |_| ()),
         11 => state_file(bytes),
         12 => packed(bytes),
@@ -56,7 +56,7 @@ fn packed(content: &[u8]) {
 
 fn read(kind: u8, bytes: &[u8]) {
     match kind {
-        0 => of_a_member(bytes),
+        0 => check_peer_message(bytes),
         1 => check(bytes, 2, Announcement::decode, Announcement::encode, announcement_limits),
         2 => {
             check(bytes, 2, Hello::decode, Hello::encode, |hello| assert!(hello.terms.len() < bytes.len()));
@@ -68,7 +68,7 @@ fn read(kind: u8, bytes: &[u8]) {
         3 => check(bytes, 2, ClientHello::decode, ClientHello::encode, |_| ()),
         4 => {
             check(bytes, 2, ServerHello::decode, ServerHello::encode, |_| ());
-            check_any_spelling(
+            check_non_canonical(
                 bytes,
                 2,
                 Welcome::decode,
@@ -85,7 +85,7 @@ fn read(kind: u8, bytes: &[u8]) {
                 );
             }
         }
-        5 => check_any_spelling(bytes, TRANSACTION, decode_request, encode_request, |request| {
+        5 => check_non_canonical(bytes, TRANSACTION, decode_request, encode_request, |request| {
             let factor = if matches!(
                 request.body,
                 Ask::Transact(_) | Ask::Read(_) | Ask::Stale(_) | Ask::ReadAt { .. }
@@ -110,7 +110,7 @@ fn read(kind: u8, bytes: &[u8]) {
             }
         }),
         // An absent value of 1 byte takes 56 in memory, and twice as much again while the list grows.
-        6 => check_any_spelling(bytes, 170, decode_response, encode_response, |response| {
+        6 => check_non_canonical(bytes, 170, decode_response, encode_response, |response| {
             if let Ok(Answer::Page { page, .. }) = &response.body {
                 assert!(page.pairs.len() <= PAGE_PAIRS as usize, "{} pairs", page.pairs.len());
             }
@@ -151,7 +151,7 @@ fn state_file(content: &[u8]) {
 }
 
 /// Requests and responses are neither stored nor hashed, so non-canonical varints are accepted.
-fn check_any_spelling<T: Debug + PartialEq>(
+fn check_non_canonical<T: Debug + PartialEq>(
     bytes: &[u8],
     factor: usize,
     decode: fn(&[u8]) -> Result<T, WireError>,
@@ -184,7 +184,7 @@ fn check<T, D, E, B>(
 
 /// An entry of 3 bytes takes 16 as a head and 56 as an entry, and the list of heads half as much again while
 /// it grows.
-fn of_a_member(bytes: &[u8]) {
+fn check_peer_message(bytes: &[u8]) {
     let bytes = Bytes::copy_from_slice(bytes);
     let decode = |_: &[u8]| peer::decode(&bytes);
     let encode = |message: &Message| peer::encode(message).map(|sent| sent.expect("it was sent"));
@@ -219,7 +219,7 @@ fn proposal(bytes: &[u8]) {
 }
 
 /// A message with arbitrary numbers. Its entries are contiguous, because their positions are not sent.
-fn made(numbers: &[u8]) {
+fn check_generated_peer_message(numbers: &[u8]) {
     let mut input = Input::new(numbers);
     let mut sent = messages::message(&mut input, Term(3));
     if let Body::Append(Append { prev, entries, .. }) = &mut sent.body {
@@ -238,24 +238,24 @@ fn made(numbers: &[u8]) {
 }
 
 /// Messages of the other kinds, one after the other. Each is shorter than any limit, so it can be written.
-fn made_otherwise(mut input: Input<'_>) {
+fn check_generated_messages(mut input: Input<'_>) {
     while !input.is_empty() {
-        one_made(&mut input);
+        check_generated_message(&mut input);
     }
 }
 
-fn one_made(input: &mut Input<'_>) {
+fn check_generated_message(input: &mut Input<'_>) {
     match input.below(8) {
-        0..=2 => comes_back(&words::request(input), encode_request, decode_request),
-        3..=4 => comes_back(&words::response(input), encode_response, decode_response),
+        0..=2 => assert_round_trip(&words::request(input), encode_request, decode_request),
+        3..=4 => assert_round_trip(&words::response(input), encode_response, decode_response),
         5 => {
             let (protocol_min, protocol_max) = (input.number() as u32, input.number() as u32);
             let hello = ClientHello { protocol_min, protocol_max };
-            comes_back(&hello, ClientHello::encode, ClientHello::decode);
+            assert_round_trip(&hello, ClientHello::encode, ClientHello::decode);
         }
         6 => {
             let hello = ServerHello { protocol: input.number() as u32, node: NodeId(input.number()) };
-            comes_back(&hello, ServerHello::encode, ServerHello::decode);
+            assert_round_trip(&hello, ServerHello::encode, ServerHello::decode);
         }
         _ => {
             let (term, length) = (Term(input.number()), input.number());
@@ -263,12 +263,12 @@ fn one_made(input: &mut Input<'_>) {
             let snapshot = SnapshotId { position, length, digest: [input.byte(); 32] };
             let voters = (0..input.below(200)).map(|_| NodeId(input.number())).collect();
             let announcement = Announcement { term, snapshot, membership: Membership { voters } };
-            comes_back(&announcement, Announcement::encode, Announcement::decode);
+            assert_round_trip(&announcement, Announcement::encode, Announcement::decode);
         }
     }
 }
 
-fn comes_back<T: Debug + PartialEq>(
+fn assert_round_trip<T: Debug + PartialEq>(
     sent: &T,
     encode: impl FnOnce(&T) -> Result<Bytes, WireError>,
     decode: impl FnOnce(&[u8]) -> Result<T, WireError>,

@@ -21,9 +21,9 @@ pub(crate) fn message(input: &mut Input<'_>, term: Term) -> Message {
 fn body(input: &mut Input<'_>, term: Term) -> Body {
     match input.below(15) {
         0 => Body::PreVote { last: position(input) },
-        1 => Body::PreVoteReply { granted: input.yes() },
-        2 => Body::Vote { last: position(input), transfer: input.yes() },
-        3 => Body::VoteReply { granted: input.yes() },
+        1 => Body::PreVoteReply { granted: input.coin() },
+        2 => Body::Vote { last: position(input), transfer: input.coin() },
+        3 => Body::VoteReply { granted: input.coin() },
         4..=6 => {
             let prev = position(input);
             Body::Append(Append {
@@ -33,23 +33,25 @@ fn body(input: &mut Input<'_>, term: Term) -> Body {
                 entries: entries(input, prev, term),
             })
         }
-        7 => Body::AppendReply(AppendOutcome::Accepted { matched: Index(input.number()), full: input.yes() }),
+        7 => {
+            Body::AppendReply(AppendOutcome::Accepted { matched: Index(input.number()), full: input.coin() })
+        }
         8 => Body::AppendReply(AppendOutcome::Rejected {
             prev: Index(input.number()),
             last: Index(input.number()),
-            conflict: input.yes().then(|| position(input)),
+            conflict: input.coin().then(|| position(input)),
             number: input.number(),
         }),
         9 => Body::Heartbeat { commit: Index(input.number()), round: input.number() },
-        10 => Body::HeartbeatReply { round: input.number(), stuck: input.yes() },
+        10 => Body::HeartbeatReply { round: input.number(), stuck: input.coin() },
         11 => installed(input),
         12 => Body::Call { start: Start { count: input.number(), mark: 0 } },
         13 => {
             let (to, last) = (Start { count: input.below(3) as u64, mark: 0 }, position(input));
             let [term, voted, held] = [(); 3].map(|()| input.number());
             let known =
-                Known { followed: input.yes(), term: Term(term), voted: Term(voted), held: Index(held) };
-            let known = input.yes().then_some(known);
+                Known { followed: input.coin(), term: Term(term), voted: Term(voted), held: Index(held) };
+            let known = input.coin().then_some(known);
             Body::Greeting(Box::new(Greeting { to, last, voters: Vec::new(), known }))
         }
         _ => Body::TimeoutNow,

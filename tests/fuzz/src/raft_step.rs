@@ -31,17 +31,17 @@ const LOG_BYTES: u64 = 4000;
 
 /// Input: the limits, then a byte for each call and some for its numbers.
 pub(crate) fn raft_step(data: &[u8]) {
-    memory::within(MEMORY, "a core and its host", || live(Input::new(data)));
+    memory::within(MEMORY, "a core and its host", || run_calls(Input::new(data)));
 }
 
-fn live(mut input: Input<'_>) {
+fn run_calls(mut input: Input<'_>) {
     let mut member = Member::new(config(&mut input));
     let mut calls = 0;
     while !input.is_empty() && calls < CALLS_MAX {
         calls += 1;
-        member.one_call(&mut input);
+        member.random_call(&mut input);
         member.raft.check_invariants();
-        member.check_steady();
+        member.check_monotonic();
         member.take_all_ready();
     }
 }
@@ -125,7 +125,7 @@ impl Member {
         }
     }
 
-    fn one_call(&mut self, input: &mut Input<'_>) {
+    fn random_call(&mut self, input: &mut Input<'_>) {
         match input.byte() % 32 {
             0..=3 => (0..input.below(24)).for_each(|_| self.raft.tick()),
             4..=15 => {
@@ -135,7 +135,7 @@ impl Member {
             }
             16..=17 => {
                 let from = NodeId(2 + input.below(2) as u64);
-                let message = self.sensible(input);
+                let message = self.plausible_message(input);
                 self.raft.step(incarnation(from), message);
             }
             18..=19 => self.propose(input),
@@ -149,20 +149,20 @@ impl Member {
             27 => self.raft.sealed(self.disk.last().index),
             28 => self.publish(input),
             29 => self.report_snapshot(input),
-            30 => self.raft.set_no_space(input.yes()),
+            30 => self.raft.set_no_space(input.coin()),
             _ => self.crash(input.below(8)),
         }
     }
 
     /// A message that a correct member might send now: arbitrary numbers rarely get a candidate elected.
-    fn sensible(&self, input: &mut Input<'_>) -> Message {
+    fn plausible_message(&self, input: &mut Input<'_>) -> Message {
         let status = self.raft.status();
         let body = match input.below(6) {
             0 => Body::PreVoteReply { granted: true },
             1 => Body::VoteReply { granted: true },
             2 => {
                 let behind = Index(status.last.index.0.saturating_sub(input.below(3) as u64));
-                Body::AppendReply(AppendOutcome::Accepted { matched: behind, full: input.yes() })
+                Body::AppendReply(AppendOutcome::Accepted { matched: behind, full: input.coin() })
             }
             3 => Body::HeartbeatReply { round: input.number(), stuck: false },
             4 => Body::Heartbeat { commit: status.last.index, round: 1 },
@@ -210,7 +210,7 @@ impl Member {
     }
 
     fn report_snapshot(&mut self, input: &mut Input<'_>) {
-        let result = if input.yes() { self.disk.snapshot.ok_or(()) } else { Err(()) };
+        let result = if input.coin() { self.disk.snapshot.ok_or(()) } else { Err(()) };
         let to = self.wanted.pop_first().unwrap_or_else(|| incarnation(NodeId(input.number())));
         self.raft.snapshot_sent(to, result);
     }
@@ -269,7 +269,7 @@ impl Member {
     }
 
     /// The term and the commit index; for votes see `check_durable`.
-    fn check_steady(&mut self) {
+    fn check_monotonic(&mut self) {
         let status = self.raft.status();
         assert!(status.term >= self.state.term, "the term goes back to {}", status.term);
         assert!(status.term <= TERM_MAX.next(), "term {} is above the maximum", status.term);

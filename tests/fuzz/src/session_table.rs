@@ -22,7 +22,7 @@ const MEMORY: usize = 1024 * 1024;
 
 /// Input: the limits, then some bytes for each entry.
 pub(crate) fn session_table(data: &[u8]) {
-    memory::within(MEMORY, "a map and its model", || play(Input::new(data)));
+    memory::within(MEMORY, "a map and its model", || run_entries(Input::new(data)));
 }
 
 /// At most 64 sessions: then every due one is gone within one entry, and the model need not know the queue.
@@ -36,7 +36,7 @@ fn limits(input: &mut Input<'_>) -> Limits {
     }
 }
 
-fn play(mut input: Input<'_>) {
+fn run_entries(mut input: Input<'_>) {
     let limits = limits(&mut input);
     let (mut model, mut map) = (Model::default(), StateMachine::new(limits));
     let mut clock = 0_u64;

@@ -24,7 +24,7 @@ pub(crate) fn snapshot(data: &[u8]) {
     let mut input = Input::new(data);
     match input.byte() % 4 {
         0 => check_file(input.rest()),
-        1 => check_file(&edited(&sound(&mut input).1, &mut input)),
+        1 => check_file(&edited(&intact_file(&mut input).1, &mut input)),
         2 => receive(input),
         _ => restore(input),
     }
@@ -78,7 +78,7 @@ fn check_file(file: &[u8]) {
 /// Receives an announced file in pieces, intact or edited. Input: which file, a change to the announcement, the sizes of the
 /// pieces, and edits.
 fn receive(mut input: Input<'_>) {
-    let (real, file) = sound(&mut input);
+    let (real, file) = intact_file(&mut input);
     let mut announced = *real;
     match input.byte() {
         0 => announced.length = input.number(),
@@ -91,7 +91,8 @@ fn receive(mut input: Input<'_>) {
     let fs = empty_disk();
     // The model disk keeps every version of a sector that is not synced.
     let bound = 8 * sent.len() + BUFFERS;
-    let taken = memory::within(bound, "a snapshot that arrives", || take(&fs, announced, &sent, piece));
+    let taken =
+        memory::within(bound, "a snapshot that arrives", || receive_in_pieces(&fs, announced, &sent, piece));
     let right = announced == *real && sent == *file;
     assert_eq!(taken.is_ok(), right, "{taken:?}");
     let standing =
@@ -99,7 +100,12 @@ fn receive(mut input: Input<'_>) {
     assert_eq!(standing, usize::from(right), "{:?}", fs.files());
 }
 
-fn take(fs: &ModelFs, announced: SnapshotId, sent: &[u8], piece: usize) -> Result<Header, String> {
+fn receive_in_pieces(
+    fs: &ModelFs,
+    announced: SnapshotId,
+    sent: &[u8],
+    piece: usize,
+) -> Result<Header, String> {
     let text = |error: raftmap_storage::snapshot::SnapshotError| error.to_string();
     let mut receiver = Receiver::create(fs.clone(), dir(), announced, 1 << 20).map_err(text)?;
     for bytes in sent.chunks(piece) {
@@ -111,14 +117,14 @@ fn take(fs: &ModelFs, announced: SnapshotId, sent: &[u8], piece: usize) -> Resul
 /// Content is restored or refused alike in pieces of any size. A restored map has this content again.
 fn restore(mut input: Input<'_>) {
     let piece = 1 + usize::from(input.byte());
-    let content = match input.yes() {
+    let content = match input.coin() {
         true => input.rest().to_vec(),
-        false => bent(&contents()[input.below(contents().len())], &mut input),
+        false => mutated(&contents()[input.below(contents().len())], &mut input),
     };
     // A session takes 48 bytes here and 200 in a map, and trees are built in nodes.
     let bound = 16 * content.len() + memory::SLACK;
-    let whole = memory::within(bound, "a content", || fed(&content, content.len().max(1)));
-    let pieces = memory::within(bound, "a content in pieces", || fed(&content, piece));
+    let whole = memory::within(bound, "a content", || restore_in_pieces(&content, content.len().max(1)));
+    let pieces = memory::within(bound, "a content in pieces", || restore_in_pieces(&content, piece));
     match (whole, pieces) {
         (Ok(map), Ok(same)) => {
             assert_eq!(map.digest().unwrap(), same.digest().unwrap());
@@ -131,14 +137,14 @@ fn restore(mut input: Input<'_>) {
     }
 }
 
-fn fed(content: &[u8], piece: usize) -> Result<StateMachine, raftmap::kv::RestoreError> {
+fn restore_in_pieces(content: &[u8], piece: usize) -> Result<StateMachine, raftmap::kv::RestoreError> {
     let mut restore = Restore::new();
     content.chunks(piece).try_for_each(|bytes| restore.feed(bytes))?;
     restore.finish()
 }
 
 /// Applies up to 16 changes: offset (2 bytes), value (1), kind (1).
-fn bent(bytes: &[u8], input: &mut Input<'_>) -> Vec<u8> {
+fn mutated(bytes: &[u8], input: &mut Input<'_>) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     for _ in 0..16 {
         if input.is_empty() || bytes.is_empty() {
@@ -160,17 +166,17 @@ fn bent(bytes: &[u8], input: &mut Input<'_>) -> Vec<u8> {
 fn edited(file: &[u8], input: &mut Input<'_>) -> Vec<u8> {
     match input.byte() % 4 {
         0 => file.to_vec(),
-        1 => bent(file, input),
+        1 => mutated(file, input),
         _ => {
-            let mut file = bent(file, input);
-            seal(&mut file);
+            let mut file = mutated(file, input);
+            fix_checksums(&mut file);
             file
         }
     }
 }
 
 /// Fixes every checksum of a possible snapshot file: header, chunks, trailer. See FORMAT.md.
-fn seal(file: &mut [u8]) {
+fn fix_checksums(file: &mut [u8]) {
     let length = file.len() as u64;
     let Some(header) =
         file.get(12..16).map(|bytes| u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]))
@@ -200,7 +206,7 @@ fn put_crc(bytes: &mut [u8]) {
 }
 
 /// One of several intact files, and its id.
-fn sound(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
+fn intact_file(input: &mut Input<'_>) -> &'static (SnapshotId, Vec<u8>) {
     static FILES: OnceLock<Vec<(SnapshotId, Vec<u8>)>> = OnceLock::new();
     let files = FILES.get_or_init(|| {
         let long = vec![7; CHUNK + 10];

@@ -6,10 +6,10 @@ use raftmap_storage::model::{Cut, Effect, Fault, ModelFs, Op};
 
 use crate::input::Input;
 use crate::memory;
-use crate::world::{Act, World, attempt_open, open_and_read_with, options};
+use crate::world::{LogStep, World, attempt_open, open_and_read_with, options};
 
 /// Steps of one input.
-const ACTS_MAX: usize = 24;
+const STEPS_MAX: usize = 24;
 /// An input of some hundred steps: its disk, the disk's copies, and every state that its log was in.
 const MEMORY: usize = 32 * 1024 * 1024;
 
@@ -31,60 +31,60 @@ pub(crate) fn wal_open(data: &[u8]) {
 ///
 /// Input: the options, then a byte for each step and one or more for its numbers.
 pub(crate) fn wal_ops(data: &[u8]) {
-    memory::within(MEMORY, "a log's life", || live(Input::new(data)))
+    memory::within(MEMORY, "a log's life", || run_steps(Input::new(data)))
         .unwrap_or_else(|error| panic!("{error}"));
 }
 
-fn live(mut input: Input<'_>) -> Result<(), String> {
+fn run_steps(mut input: Input<'_>) -> Result<(), String> {
     let wide = Options { segment_bytes: 16384, payload_max: 5000, spares: 2, batch_bytes: 8192 };
-    let chosen = if input.yes() { wide } else { options() };
+    let chosen = if input.coin() { wide } else { options() };
     let mut world = World::with(ModelFs::new(1), chosen, false)?;
     let mut acts = 0;
-    while !input.is_empty() && acts < ACTS_MAX {
+    while !input.is_empty() && acts < STEPS_MAX {
         acts += 1;
         match input.byte() % 32 {
-            0..=1 => world.fs.fail(fault(&mut input)),
-            2..=4 => crash(&mut world, &mut input)?,
+            0..=1 => world.fs.fail(draw_fault(&mut input)),
+            2..=4 => crash_and_recover(&mut world, &mut input)?,
             number => {
-                let act = act(number, &mut input, chosen.payload_max);
+                let act = draw_step(number, &mut input, chosen.payload_max);
                 // A failed log accepts nothing more until it is reopened.
                 if !world.attempt(act)? {
-                    crash(&mut world, &mut input)?;
+                    crash_and_recover(&mut world, &mut input)?;
                 }
             }
         }
     }
-    crash(&mut world, &mut input)
+    crash_and_recover(&mut world, &mut input)
 }
 
-fn act(number: u8, input: &mut Input<'_>, payload_max: u32) -> Act {
+fn draw_step(number: u8, input: &mut Input<'_>, payload_max: u32) -> LogStep {
     match number {
-        12 => Act::Span(input.byte(), size(input, payload_max)),
-        5..=11 => Act::Append(1 + input.below(6), size(input, payload_max)),
-        13 => Act::Append(1 + input.below(12), 600),
-        14 => Act::Vote,
-        15 => Act::Overwrite(input.below(6)),
-        16 => Act::Truncate(input.below(4)),
-        17 => Act::Snapshot(input.below(3)),
-        18 => Act::Install(input.below(20) as u64),
-        19..=22 => Act::Sync,
-        23 => Act::SyncOnce,
-        24 => Act::Chores,
-        25 => Act::Idle,
-        26 => Act::Reopen,
-        27..=28 => Act::TakeChore,
-        29..=30 => Act::RunChore,
-        _ => Act::Kill,
+        12 => LogStep::Span(input.byte(), draw_size(input, payload_max)),
+        5..=11 => LogStep::Append(1 + input.below(6), draw_size(input, payload_max)),
+        13 => LogStep::Append(1 + input.below(12), 600),
+        14 => LogStep::Vote,
+        15 => LogStep::Overwrite(input.below(6)),
+        16 => LogStep::Truncate(input.below(4)),
+        17 => LogStep::Snapshot(input.below(3)),
+        18 => LogStep::Install(input.below(20) as u64),
+        19..=22 => LogStep::Sync,
+        23 => LogStep::SyncOnce,
+        24 => LogStep::Chores,
+        25 => LogStep::Idle,
+        26 => LogStep::Reopen,
+        27..=28 => LogStep::TakeChore,
+        29..=30 => LogStep::RunChore,
+        _ => LogStep::Kill,
     }
 }
 
 /// Often one of a few, so that one frame stands exactly where another one stood before.
-fn size(input: &mut Input<'_>, payload_max: u32) -> usize {
+fn draw_size(input: &mut Input<'_>, payload_max: u32) -> usize {
     let sizes = [0, 40, 472, 600, 4056, payload_max as usize, usize::from(input.byte()) * 3];
     sizes[input.below(sizes.len())].min(payload_max as usize)
 }
 
-fn fault(input: &mut Input<'_>) -> Fault {
+fn draw_fault(input: &mut Input<'_>) -> Fault {
     let effect = match input.below(6) {
         0 => Effect::Eio,
         1 => Effect::Enospc,
@@ -99,26 +99,26 @@ fn fault(input: &mut Input<'_>) -> Fault {
 
 /// A crash that keeps any subset of the unsynced writes, perhaps another during recovery, and a recovery that completes. The
 /// recovered state must survive any crash before the next write.
-fn crash(world: &mut World, input: &mut Input<'_>) -> Result<(), String> {
+fn crash_and_recover(world: &mut World, input: &mut Input<'_>) -> Result<(), String> {
     world.fs.heal();
-    let mut fs = crashed(&world.fs, input);
+    let mut fs = crashed_disk(&world.fs, input);
     if input.below(4) == 1 {
-        fs.fail(fault(input));
+        fs.fail(draw_fault(input));
         let _opened = attempt_open(&fs, world.options)?;
         fs.heal();
-        fs = crashed(&fs, input);
+        fs = crashed_disk(&fs, input);
     }
     world.recover_on(fs)?;
-    let (_, state) = open_and_read_with(&crashed(&world.fs, input), world.options)?;
-    match &state == world.story.now() {
+    let (_, state) = open_and_read_with(&crashed_disk(&world.fs, input), world.options)?;
+    match &state == world.history.now() {
         true => Ok(()),
         false => {
-            Err(format!("what was opened did not stay\nopened: {:?}\nthen: {state:?}", world.story.now()))
+            Err(format!("what was opened did not stay\nopened: {:?}\nthen: {state:?}", world.history.now()))
         }
     }
 }
 
-fn crashed(fs: &ModelFs, input: &mut Input<'_>) -> ModelFs {
+fn crashed_disk(fs: &ModelFs, input: &mut Input<'_>) -> ModelFs {
     match input.below(8) {
         0 => fs.kill(),
         1 => fs.kill_and_evict(),

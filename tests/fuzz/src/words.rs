@@ -87,20 +87,20 @@ fn query(input: &mut Input<'_>) -> Query {
         1 => Query::Len,
         2 => Query::Scan(scan(input, Keys::Prefix)),
         _ => {
-            let end = input.yes().then(|| octets(input));
+            let end = input.coin().then(|| octets(input));
             Query::Scan(scan(input, |start| Keys::Range { start, end }))
         }
     }
 }
 
 fn scan(input: &mut Input<'_>, keys: impl FnOnce(Bytes) -> Keys) -> Scan {
-    let after = input.yes().then(|| octets(input));
+    let after = input.coin().then(|| octets(input));
     Scan { keys: keys(octets(input)), after, limit: input.number() as u32 }
 }
 
 pub(crate) fn response(input: &mut Input<'_>) -> Response {
     let id = input.number();
-    Response { id, body: if input.yes() { Ok(answer(input)) } else { Err(refusal(input)) } }
+    Response { id, body: if input.coin() { Ok(answer(input)) } else { Err(refusal(input)) } }
 }
 
 fn answer(input: &mut Input<'_>) -> Answer {
@@ -110,7 +110,7 @@ fn answer(input: &mut Input<'_>) -> Answer {
         1 => Answer::Closed,
         2 => Answer::Written { index, reply: reply(input) },
         3 => {
-            let found = input.yes().then(|| Versioned { value: octets(input), version: input.number() });
+            let found = input.coin().then(|| Versioned { value: octets(input), version: input.number() });
             Answer::Got { index, found }
         }
         4 => {
@@ -120,7 +120,7 @@ fn answer(input: &mut Input<'_>) -> Answer {
                 version: input.number(),
             };
             let pairs = (0..input.below(5)).map(|_| pair(input)).collect();
-            Answer::Page { index, page: Page { pairs, more: input.yes() } }
+            Answer::Page { index, page: Page { pairs, more: input.coin() } }
         }
         5 => Answer::Len { index, pairs: input.number() },
         6 => Answer::Status(Box::new(status(input))),
@@ -132,7 +132,7 @@ fn reply(input: &mut Input<'_>) -> Reply {
     match input.below(8) {
         0 => Reply::Put { version: input.number() },
         1 => Reply::Append { version: input.number(), length: input.number() },
-        2 => Reply::Delete { existed: input.yes() },
+        2 => Reply::Delete { existed: input.coin() },
         3 => Reply::Swapped { version: input.number() },
         4 => Reply::Mismatch { current: input.number() },
         5 => Reply::OutsideLimits(LimitError::KeyEmpty),
@@ -149,7 +149,7 @@ fn reply(input: &mut Input<'_>) -> Reply {
 
 fn refusal(input: &mut Input<'_>) -> Refusal {
     match input.below(9) {
-        0 => Refusal::NotLeader { leader: input.yes().then(|| (NodeId(input.number()), address(input))) },
+        0 => Refusal::NotLeader { leader: input.coin().then(|| (NodeId(input.number()), address(input))) },
         1 => Refusal::Busy,
         2 => Refusal::NoSpace,
         3 => Refusal::TooLarge { what: text(input) },
@@ -166,13 +166,13 @@ fn status(input: &mut Input<'_>) -> NodeStatus {
         id: NodeId(input.number()),
         role: text(input),
         term: Term(input.number()),
-        leader: input.yes().then(|| NodeId(input.number())),
+        leader: input.coin().then(|| NodeId(input.number())),
         last: Index(input.number()),
         committed: Index(input.number()),
         applied: Index(input.number()),
         durable: Index(input.number()),
         raft_state_bytes: input.number(),
-        max_raft_state: input.yes().then(|| input.number()),
+        max_raft_state: input.coin().then(|| input.number()),
         disk_bytes: input.number(),
         snapshot: Index(input.number()),
         fsync_p50_us: input.number(),
@@ -180,13 +180,13 @@ fn status(input: &mut Input<'_>) -> NodeStatus {
         syncs: input.number(),
         pairs: input.number(),
         sessions: input.number(),
-        no_space: input.yes(),
+        no_space: input.coin(),
     }
 }
 
 fn address(input: &mut Input<'_>) -> SocketAddr {
     let port = input.u16();
-    match input.yes() {
+    match input.coin() {
         true => ([input.byte(); 4], port).into(),
         false => ([input.u16(); 8], port).into(),
     }

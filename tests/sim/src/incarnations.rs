@@ -31,7 +31,7 @@ pub fn hold(
         nodes.iter().any(|node| node.has_seat(incarnation) && node.shadow.durable.holds(index, mark))
             || lost.iter().any(|(gone, log)| is(incarnation, *gone) && log.holds(index, mark))
     };
-    configurations.iter().any(|configuration| configuration.agrees(holds))
+    configurations.iter().any(|configuration| configuration.is_quorum(holds))
 }
 
 /// Committed configurations, in order. A disk that one of them dropped is in none that follows. A disk that never received an

@@ -101,7 +101,7 @@ impl World {
     fn is_alone(&self, at: usize) -> bool {
         let Some(life) = &self.nodes[at].life else { return false };
         let configuration = life.replica.raft().configuration();
-        configuration.agrees(|incarnation| self.nodes[at].has_seat(incarnation))
+        configuration.is_quorum(|incarnation| self.nodes[at].has_seat(incarnation))
             && !configuration.members.is_empty()
     }
 

@@ -49,7 +49,7 @@ impl World {
         assert!(!has_failed || life.lent.is_none(), "{} has failed, and still lends its map", own.id);
         let configuration = life.replica.raft().configuration();
         if life.lends_newest.is_some() {
-            let is_quorum = configuration.agrees(|voter| incarnations::is(voter, own));
+            let is_quorum = configuration.is_quorum(|voter| incarnations::is(voter, own));
             assert!(
                 is_quorum,
                 "{} lends its map as the newest, and is no quorum of {configuration:?}",

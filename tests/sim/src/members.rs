@@ -227,8 +227,8 @@ impl World {
         };
         self.machines().filter_map(|other| self.nodes[other].configuration.as_ref()).all(|configuration| {
             configuration.cluster_version.has_dynamic_membership()
-                && configuration.agrees(holds)
-                && entered(configuration).agrees(holds)
+                && configuration.is_quorum(holds)
+                && entered(configuration).is_quorum(holds)
         })
     }
 

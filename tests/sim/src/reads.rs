@@ -128,7 +128,7 @@ impl Reads {
         let confirms = |incarnation| {
             incarnations::is(incarnation, own) || since.iter().any(|by| incarnations::is(incarnation, *by))
         };
-        if !by.iter().any(|configuration| configuration.agrees(confirms)) {
+        if !by.iter().any(|configuration| configuration.is_quorum(confirms)) {
             return Err(format!("{id} answers a read that {since:?} have confirmed, no majority of {by:?}"));
         }
         Ok(())

@@ -326,7 +326,7 @@ impl Watch {
             let is_sound = |node: &Node| !matches!(node.harm, Harm::Spoiled(_));
             let holds = |node: &Node| is_sound(node) && node.shadow.durable.holds(index, *mark);
             if configuration
-                .agrees(|incarnation| nodes.iter().any(|node| node.has_seat(incarnation) && holds(node)))
+                .is_quorum(|incarnation| nodes.iter().any(|node| node.has_seat(incarnation) && holds(node)))
             {
                 return Ok(());
             }

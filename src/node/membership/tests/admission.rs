@@ -175,7 +175,7 @@ fn a_node_that_has_moved_dials_its_command_line_before_its_log() {
 /// Its vote may be needed, and it cannot call a member that has moved.
 #[test]
 fn a_voter_that_leaves_is_dialled_where_it_was() {
-    let joint = Configuration { outgoing: named(A, THREE).voting(), ..named(A, &[(1, 1), (3, 3)]) };
+    let joint = Configuration { outgoing: named(A, THREE).incoming_voters(), ..named(A, &[(1, 1), (3, 3)]) };
     assert_eq!(dials(Plan::level_2(1, joint.clone()).listing([1])), Some(vec![address(2)]));
     assert_eq!(dials(Plan::level_2(1, joint.left())), None);
 }

@@ -243,7 +243,7 @@ mod tests {
     }
 
     /// One voter, and nothing else.
-    fn one() -> Configuration {
+    fn one_voter_configuration() -> Configuration {
         Configuration {
             cluster_version: Version::V2,
             era: 0,
@@ -257,12 +257,13 @@ mod tests {
     }
 
     /// A configuration with every field in use.
-    fn full() -> Configuration {
+    fn full_configuration() -> Configuration {
         let joining = |id| Role::Joining { replacing: Some(NodeId(id)) };
-        let mut configuration = Configuration { cluster_version: Version(3), era: 1, ..one() };
+        let mut configuration =
+            Configuration { cluster_version: Version(3), era: 1, ..one_voter_configuration() };
         configuration.members.insert(NodeId(2), member(0xd2, Role::Learner, "b:2"));
         configuration.members.insert(NodeId(0x0303), member(0xd3, joining(1), "c:3"));
-        configuration.outgoing = configuration.voting();
+        configuration.outgoing = configuration.incoming_voters();
         configuration.outgoing.insert(NodeId(4), member(0xd4, Role::Voter, "d:4"));
         configuration.closed = [NodeId(4)].into();
         configuration.revoked = [[0xee; 32]].into();
@@ -282,21 +283,21 @@ mod tests {
         };
         let one_voter: &[&[u8]] = &[&id(1), &[1], &id(0), &[0xd1; 16], &[3], b"a:1"];
         let begins: &[&[u8]] = &[&[3, 1, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
-        check(&one(), &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0]]].concat());
+        check(&one_voter_configuration(), &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0]]].concat());
         let begins: &[&[u8]] = &[&[3, 2, 2, 0, 0, 0, 0, 0], &[7; 32], &[1, 0]];
-        let with_quota = Configuration { quota: Some(0x0908), ..one() };
+        let with_quota = Configuration { quota: Some(0x0908), ..one_voter_configuration() };
         check(&with_quota, &[begins, one_voter, &[&[0, 0], &[0, 0], &[0, 0], &id(0x0908)]].concat());
         let begins: &[&[u8]] = &[&[3, 1, 3, 0, 1, 0, 0, 0], &[7; 32], &[3, 0]];
         let learner: &[&[u8]] = &[&id(2), &[2], &id(0), &[0xd2; 16], &[3], b"b:2"];
         let joining: &[&[u8]] = &[&id(0x0303), &[3], &id(1), &[0xd3; 16], &[3], b"c:3"];
         let outgoing: &[&[u8]] = &[&[2, 0], &id(1), &id(4), &[0xd4; 16], &[3], b"d:4"];
         let barred: &[&[u8]] = &[&[1, 0], &id(4), &[1, 0], &[0xee; 32]];
-        check(&full(), &[begins, one_voter, learner, joining, outgoing, barred].concat());
+        check(&full_configuration(), &[begins, one_voter, learner, joining, outgoing, barred].concat());
     }
 
     #[test]
     fn a_truncated_or_extended_configuration_is_refused() {
-        let bytes = full().encode().unwrap();
+        let bytes = full_configuration().encode().unwrap();
         for length in 0..bytes.len() {
             assert_eq!(
                 Configuration::decode(&bytes[..length]),
@@ -310,12 +311,12 @@ mod tests {
 
     #[test]
     fn a_flipped_bit_is_refused_or_decodes_to_a_different_configuration() {
-        let bytes = full().encode().unwrap();
+        let bytes = full_configuration().encode().unwrap();
         for (at, bit) in (0..bytes.len()).flat_map(|at| (0..8).map(move |bit| (at, bit))) {
             let mut changed = bytes.to_vec();
             changed[at] ^= 1 << bit;
             if let Ok(configuration) = Configuration::decode(&changed) {
-                assert_ne!(configuration, full(), "bit {bit} of byte {at}");
+                assert_ne!(configuration, full_configuration(), "bit {bit} of byte {at}");
                 assert_eq!(configuration.encode().unwrap(), changed, "bit {bit} of byte {at}");
             }
         }
@@ -324,7 +325,7 @@ mod tests {
     #[test]
     fn an_invalid_configuration_is_refused_by_encoder_and_decoder() {
         let check = |change: fn(&mut Configuration), expected| {
-            let mut configuration = full();
+            let mut configuration = full_configuration();
             change(&mut configuration);
             assert_eq!(configuration.encode(), Err(Malformed(expected)));
         };
@@ -377,7 +378,7 @@ mod tests {
             },
             "more nodes than can be members",
         );
-        let mut cluster_version = one().encode().unwrap().to_vec();
+        let mut cluster_version = one_voter_configuration().encode().unwrap().to_vec();
         cluster_version[2] = 1;
         assert_eq!(
             Configuration::decode(&cluster_version),
@@ -390,10 +391,10 @@ mod tests {
     #[test]
     fn the_largest_configuration_fits_the_size_limit() {
         let address = format!("{}:65535", "a".repeat(249));
-        let mut configuration = one();
+        let mut configuration = one_voter_configuration();
         configuration.members =
             (1..=64).map(|id| (NodeId(id), member(id as u8, Role::Voter, &address))).collect();
-        configuration.outgoing = configuration.voting();
+        configuration.outgoing = configuration.incoming_voters();
         configuration.closed = (65..65 + 256).map(NodeId).collect();
         configuration.revoked = (0..=255).map(|key| [key; 32]).collect();
         let bytes = configuration.encode().unwrap();

@@ -132,7 +132,7 @@ impl Configuration {
     }
 
     /// The incoming voters, in the form that a following joint configuration stores as `outgoing`.
-    pub fn voting(&self) -> BTreeMap<NodeId, Member> {
+    pub fn incoming_voters(&self) -> BTreeMap<NodeId, Member> {
         let voters = self.members.iter().filter(|(_, member)| member.role == Role::Voter);
         voters.map(|(id, member)| (*id, member.clone())).collect()
     }
@@ -153,25 +153,25 @@ impl Configuration {
     }
 
     /// The highest value that a majority of the voters has reached; in joint consensus, a majority of the outgoing voters too.
-    pub fn reached<T: Ord + Copy + Default>(&self, value_of: impl Fn(Incarnation) -> T) -> T {
-        let entering = quorum::reached(self.voters().map(&value_of).collect());
+    pub fn quorum_value<T: Ord + Copy + Default>(&self, value_of: impl Fn(Incarnation) -> T) -> T {
+        let entering = quorum::majority_value(self.voters().map(&value_of).collect());
         if !self.is_joint() {
             return entering;
         }
-        entering.min(quorum::reached(self.outgoing().map(value_of).collect()))
+        entering.min(quorum::majority_value(self.outgoing().map(value_of).collect()))
     }
 
     /// Whether `says` is true of a majority of the voters; in joint consensus, of a majority of the outgoing voters too.
-    pub fn agrees(&self, says: impl Fn(Incarnation) -> bool) -> bool {
-        quorum::agrees(self.voters().map(&says))
-            && (!self.is_joint() || quorum::agrees(self.outgoing().map(says)))
+    pub fn is_quorum(&self, says: impl Fn(Incarnation) -> bool) -> bool {
+        quorum::has_majority(self.voters().map(&says))
+            && (!self.is_joint() || quorum::has_majority(self.outgoing().map(says)))
     }
 
     /// The state of an election. `vote_of` gives each voter's response, or `None` if it has not responded.
     pub fn tally(&self, vote_of: impl Fn(Incarnation) -> Option<bool>) -> Tally {
-        if self.agrees(|incarnation| vote_of(incarnation) == Some(true)) {
+        if self.is_quorum(|incarnation| vote_of(incarnation) == Some(true)) {
             Tally::Won
-        } else if self.agrees(|incarnation| vote_of(incarnation) != Some(false)) {
+        } else if self.is_quorum(|incarnation| vote_of(incarnation) != Some(false)) {
             Tally::Open
         } else {
             Tally::Lost
@@ -259,7 +259,7 @@ impl Configuration {
         if self.cluster_version != before.cluster_version {
             return Err("version and voters cannot change together");
         }
-        if self.outgoing != before.voting() {
+        if self.outgoing != before.incoming_voters() {
             return Err("voters change only by joint consensus");
         }
         // A demoted voter may hold entries that never committed, and would later refuse its vote to every candidate without them.

@@ -29,7 +29,7 @@ fn configuration(voters: &[u8], outgoing: &[u8], learners: &[u8]) -> Configurati
 #[test]
 fn the_quorum_value_needs_a_majority_of_old_and_of_new_voters() {
     let check = |voters: &[u8], outgoing: &[u8], expected| {
-        let reached = configuration(voters, outgoing, &[9]).reached(|incarnation| incarnation.id.0 * 10);
+        let reached = configuration(voters, outgoing, &[9]).quorum_value(|incarnation| incarnation.id.0 * 10);
         assert_eq!(reached, expected, "{voters:?} beside {outgoing:?}");
     };
     check(&[1], &[], 10);

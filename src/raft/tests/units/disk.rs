@@ -11,8 +11,8 @@ fn the_durable_index_excludes_synced_entries_that_were_truncated() {
     assert!(disk.take_batch(IN_TERM_1, &log, 0).is_none(), "nothing new");
     // While the batch is in flight, its last two entries are replaced.
     log.truncate(Index(1));
-    disk.truncated(Position::new(1, 1));
-    log.append(filled(2, 2, 10));
+    disk.on_truncated(Position::new(1, 1));
+    log.append(entry_of_size(2, 2, 10));
     disk.hard_state_changed();
     let (second, batch) = disk.take_batch(IN_TERM_1, &log, 0).unwrap();
     assert_eq!((batch.truncate, indexes(&batch.entries)), (Some(Position::new(1, 1)), vec![2]));
@@ -29,14 +29,14 @@ fn a_batch_truncates_to_the_lowest_point_and_only_submitted_entries() {
     let mut disk = Disk::new(Term(1), Index(0), Index(3));
     let hard_state = HardState::default();
     log.truncate(Index(3)); // entry 4 was never handed out
-    disk.truncated(Position::new(3, 1));
+    disk.on_truncated(Position::new(3, 1));
     assert!(!disk.has_batch(&log));
     log.truncate(Index(1));
-    disk.truncated(Position::new(1, 1));
-    log.append(filled(2, 2, 10));
+    disk.on_truncated(Position::new(1, 1));
+    log.append(entry_of_size(2, 2, 10));
     log.truncate(Index(1));
-    disk.truncated(Position::new(1, 1));
-    log.append(filled(2, 3, 10));
+    disk.on_truncated(Position::new(1, 1));
+    log.append(entry_of_size(2, 3, 10));
     let (_, batch) = disk.take_batch(hard_state, &log, 0).unwrap();
     assert_eq!(batch.truncate, Some(Position::new(1, 1)));
     assert_eq!(batch.entries.len(), 1);
@@ -78,12 +78,12 @@ fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
         disk.release_held_messages(&mut leaving);
         std::mem::take(&mut leaving).len()
     };
-    assert_eq!(say(&mut disk, 1), 1, "no batch is in flight");
+    assert_eq!(trace_line(&mut disk, 1), 1, "no batch is in flight");
     let (first, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
-    assert_eq!(say(&mut disk, 2), 0);
+    assert_eq!(trace_line(&mut disk, 2), 0);
     disk.force_batch();
     let (second, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
-    assert_eq!(say(&mut disk, 5_000), 0);
+    assert_eq!(trace_line(&mut disk, 5_000), 0);
     disk.check_invariants(&log(&[1], 1000), Term(1));
     disk.synced(first, &mut leaving);
     assert_eq!(std::mem::take(&mut leaving).len(), 2);

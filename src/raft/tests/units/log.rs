@@ -38,14 +38,14 @@ fn the_log_size_stays_correct_through_truncation_compaction_and_reset() {
     assert_eq!(log.payload_bytes(Index(1), Index(9)), 40);
     log.reset(Position::new(9, 3));
     assert_eq!((log.bytes(), log.last()), (0, Position::new(9, 3)));
-    log.append(filled(10, 3, 10));
+    log.append(entry_of_size(10, 3, 10));
     log.check_invariants();
 }
 
 #[test]
 fn the_log_evicts_only_sealed_or_compacted_entries() {
     let mut log = log(&[1, 1, 1, 1, 1], 25);
-    let mut store = Store((1..=5).map(|index| filled(index, 1, 10)).collect());
+    let mut store = Store((1..=5).map(|index| entry_of_size(index, 1, 10)).collect());
     let read = |log: &Log, from, store: &mut dyn EvictedEntries| {
         let read = log.read(Index(from), Index(5), limits(9, 1000), store);
         read.map(|entries| indexes(&entries.unwrap()))
@@ -85,8 +85,8 @@ fn missing_or_mismatched_entries_from_the_store_are_an_error() {
     log.seal(Index(5));
     let read = |mut store: Store| log.read(Index(1), Index(5), limits(9, 1000), &mut store);
     assert!(matches!(read(Store(Vec::new())), Err(ReadError::Missing { from: Index(1) })));
-    assert!(matches!(read(Store(vec![filled(2, 1, 10)])), Err(ReadError::Mismatch { .. })));
-    assert!(matches!(read(Store(vec![filled(1, 2, 10)])), Err(ReadError::Mismatch { .. })));
-    let gap = Store(vec![filled(1, 1, 10), filled(3, 1, 10)]);
+    assert!(matches!(read(Store(vec![entry_of_size(2, 1, 10)])), Err(ReadError::Mismatch { .. })));
+    assert!(matches!(read(Store(vec![entry_of_size(1, 2, 10)])), Err(ReadError::Mismatch { .. })));
+    let gap = Store(vec![entry_of_size(1, 1, 10), entry_of_size(3, 1, 10)]);
     assert!(matches!(read(gap), Err(ReadError::Mismatch { wanted: Index(2), .. })));
 }

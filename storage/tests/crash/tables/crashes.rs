@@ -28,15 +28,18 @@ impl Explorer {
 
     /// Starts on `disk`, unless that was done before. Returns the result of [`start`].
     fn start(&mut self, disk: &ModelFs, moment: &Moment, when: &str) -> Option<(u64, u64)> {
-        let (name, Moment { story, call, .. }) = (self.name, moment);
-        if !self.seen.insert((disk.fingerprint(), story.acked, story.states.len())) {
+        let (name, Moment { history, call, .. }) = (self.name, moment);
+        if !self.seen.insert((disk.fingerprint(), history.acked, history.states.len())) {
             return None;
         }
         let has_table = disk.files().iter().any(|path| path.to_string_lossy().contains("table-"));
         let format = disk.peek(&dir().join("NODE")).map(|node| node[8]);
         assert!(!has_table || format == Some(4), "call {call}: an earlier release would open these tables");
         let replay = format!("cargo test -p raftmap-storage --test crash tables::crashes::{name}");
-        Some(start(disk, story).unwrap_or_else(|error| panic!("{error}\n{when} after call {call}\n{replay}")))
+        Some(
+            start(disk, history)
+                .unwrap_or_else(|error| panic!("{error}\n{when} after call {call}\n{replay}")),
+        )
     }
 
     fn crash(&mut self, moment: &Moment) {
@@ -45,11 +48,11 @@ impl Explorer {
             disk.record_states();
             let Some((_, log_calls)) = self.start(&disk, moment, "a crash") else { continue };
             // The log's own recovery has tests of its own.
-            let photos =
+            let disk_states =
                 disk.take_recorded_states().into_iter().filter(|(call, _)| exhaustive() || *call > log_calls);
-            for (call, photo) in photos {
+            for (call, disk_state) in disk_states {
                 self.second_cuts += 1;
-                for again in outcomes(&photo, sample(4, 64), call) {
+                for again in outcomes(&disk_state, sample(4, 64), call) {
                     self.start(
                         &again,
                         moment,
@@ -138,15 +141,16 @@ fn restarts_with_unfinished_flushes_and_merges_preserve_the_recorded_snapshot() 
 #[test]
 fn unlinking_obsolete_tables_at_any_point_of_a_merge_loses_no_data() {
     let mut explorer = Explorer::new("unlinking_obsolete_tables_at_any_point");
-    let mut has_struck = |calls| {
+    let mut has_interleaved = |calls| {
         explorer.explore(THREE_TABLES, |node| {
             let (recorded, tables) = (node.recorded, node.dir.open_cover(node.recorded).unwrap());
-            let has_run = node.meanwhile(calls, move |dir| _ = dir.unlink_obsolete(recorded, true).unwrap());
+            let has_run =
+                node.interleave_after(calls, move |dir| _ = dir.unlink_obsolete(recorded, true).unwrap());
             node.dir.merge(&tables, recorded, KeepRecent, || false).unwrap();
             has_run()
         })
     };
-    assert!((1..).take_while(|calls| has_struck(*calls)).count() > 10);
+    assert!((1..).take_while(|calls| has_interleaved(*calls)).count() > 10);
     explorer.report();
 }
 
@@ -154,13 +158,13 @@ fn unlinking_obsolete_tables_at_any_point_of_a_merge_loses_no_data() {
 fn a_merge_at_any_point_of_unlinking_obsolete_tables_loses_no_data() {
     let mut explorer = Explorer::new("a_merge_at_any_point_of_unlinking");
     let before = [THREE_TABLES, &[Merge(1, DropAll)]].concat();
-    let mut has_struck = |calls| {
+    let mut has_interleaved = |calls| {
         explorer.explore(&before, |node| {
             let (recorded, tables) = (node.recorded, node.dir.open_cover(node.recorded).unwrap());
             let merge = move |dir: &TableDir<ModelFs>| {
                 dir.merge(&tables, recorded, DropAll, || false).unwrap();
             };
-            let has_run = node.meanwhile(calls, merge);
+            let has_run = node.interleave_after(calls, merge);
             node.run(&[Unlink]);
             let has_run = has_run();
             node.run(&[Unlink]);
@@ -169,6 +173,6 @@ fn a_merge_at_any_point_of_unlinking_obsolete_tables_loses_no_data() {
             has_run
         })
     };
-    assert!((1..).take_while(|calls| has_struck(*calls)).count() > 3);
+    assert!((1..).take_while(|calls| has_interleaved(*calls)).count() > 3);
     explorer.report();
 }

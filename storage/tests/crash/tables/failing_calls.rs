@@ -57,7 +57,7 @@ fn fail(nth: u64, op: Op, effect: Effect) {
     for disk in outcomes(&node.log.fs, sample(2, 64), nth) {
         let cuts = [Cut::LoseAll, Cut::KeepAll, Cut::Some(nth)];
         let cuts = [&cuts[2..], &cuts[..]][usize::from(exhaustive() || op == Op::SyncDir)];
-        start_twice(&disk, &node.log.story, cuts, &format!("{when}, a crash"));
+        start_twice(&disk, &node.log.history, cuts, &format!("{when}, a crash"));
     }
 }
 
@@ -97,22 +97,22 @@ fn a_table_recovery_that_fails_at_any_call_can_be_repeated() {
     node.run(&[Snapshot(6), Snapshot(5), Snapshot(5)]);
     node.log.fs.record_states();
     node.run(&[Merge(0, KeepRecent)]);
-    let story = &node.log.story;
+    let history = &node.log.history;
     // Killed before the merge's directory sync, and after it.
-    for (_, photo) in node.log.fs.take_recorded_states().iter().rev().take(2) {
-        let sound = photo.kill();
+    for (_, disk_state) in node.log.fs.take_recorded_states().iter().rev().take(2) {
+        let sound = disk_state.kill();
         sound.keep_trace();
-        let (_, log_calls) = start(&sound, story).unwrap();
+        let (_, log_calls) = start(&sound, history).unwrap();
         let calls = (0..).zip(sound.trace());
         let calls = calls.filter(|(nth, call)| exhaustive() || *nth >= log_calls || call.op == Op::SyncDir);
         for ((nth, _), effect) in calls.flat_map(|call| [(call.clone(), Effect::Eio), (call, Effect::Enospc)])
         {
-            let disk = photo.kill();
+            let disk = disk_state.kill();
             disk.fail_nth(nth, effect);
-            let _may_fail = start(&disk, story);
+            let _may_fail = start(&disk, history);
             start_twice(
                 &disk.kill(),
-                story,
+                history,
                 &[Cut::KeepAll],
                 &format!("{effect:?} at call {nth} of a start"),
             );

@@ -19,16 +19,16 @@ use crate::world::dir;
 const NAME: TableName = TableName { after: 100, through: 300 };
 const KEYS: u8 = 44;
 
-type Owned = (Vec<u8>, u64, Vec<u8>);
+type OwnedRecord = (Vec<u8>, u64, Vec<u8>);
 
-struct Sample {
+struct SampleTable {
     fs: ModelFs,
     dir: TableDir<ModelFs>,
     path: PathBuf,
     records: Records,
 }
 
-fn owned(record: Record<'_>) -> Owned {
+fn owned(record: Record<'_>) -> OwnedRecord {
     (record.key.into(), record.version, record.value.into())
 }
 
@@ -43,7 +43,7 @@ fn scrubs(table: &Table, bytes: u64) -> bool {
     starts.all(|start| unless_damaged(table.scrub(start..start + bytes)).is_some())
 }
 
-impl Sample {
+impl SampleTable {
     /// Has both parts, values in blocks and apart, and the keys with an even number. The empty cache makes each read one of the
     /// file.
     fn new(block_bytes: usize) -> Self {
@@ -67,7 +67,7 @@ impl Sample {
         self.fs.peek(&self.path).unwrap()
     }
 
-    fn part(&self, part: Part) -> Vec<Owned> {
+    fn part(&self, part: Part) -> Vec<OwnedRecord> {
         let all = self.records.iter().filter(|(_, (_, value))| value.is_some() == (part == Part::Pairs));
         all.map(|(key, (version, value))| (key.clone(), *version, value.clone().unwrap_or_default()))
             .collect()
@@ -162,14 +162,14 @@ impl Sample {
 
 #[test]
 fn every_flipped_bit_in_a_table_with_a_deep_index_is_detected() {
-    let sample = Sample::new(16);
+    let sample = SampleTable::new(16);
     assert!(sample.reads_of_a_get() >= 3);
     sample.flip_all();
 }
 
 #[test]
 fn every_flipped_bit_in_a_table_with_padding_is_detected() {
-    let sample = Sample::new(192);
+    let sample = SampleTable::new(192);
     // The first offset of a block is 0, and other zeros come in threes at most.
     assert!(sample.bytes().windows(12).any(|bytes| bytes == [0; 12]), "no block is padded");
     sample.flip_all();
@@ -177,7 +177,7 @@ fn every_flipped_bit_in_a_table_with_padding_is_detected() {
 
 #[test]
 fn a_table_that_is_cut_short_or_extended_is_refused() {
-    let sample = Sample::new(64);
+    let sample = SampleTable::new(64);
     let whole = sample.bytes();
     for length in (0..whole.len() + 64).filter(|length| *length != whole.len()) {
         let mut bytes = whole.clone();
@@ -189,7 +189,7 @@ fn a_table_that_is_cut_short_or_extended_is_refused() {
 
 #[test]
 fn a_table_that_is_cut_short_while_it_is_open_gives_no_wrong_result() {
-    let sample = Sample::new(64);
+    let sample = SampleTable::new(64);
     let (table, length) = (sample.dir.open(NAME).unwrap(), sample.bytes().len());
     for length in (0..length).rev() {
         sample.fs.damage(&sample.path, |bytes| bytes.pop().is_some());
@@ -200,7 +200,7 @@ fn a_table_that_is_cut_short_while_it_is_open_gives_no_wrong_result() {
 
 #[test]
 fn a_scrub_finds_each_byte_that_changes_while_the_table_is_open() {
-    let sample = Sample::new(64);
+    let sample = SampleTable::new(64);
     let (table, mut bytes) = (sample.dir.open(NAME).unwrap(), sample.bytes());
     for byte in 0..bytes.len() {
         assert!(sample.fs.flip(&sample.path, byte, 0));

@@ -10,8 +10,8 @@ use raftmap_storage::table::{
     Access, BlockCache, Cursor, Direction, Part, Record, Table, TableDir, TableName, Tombstones, Writer,
 };
 
-use crate::story::Story;
-use crate::world::{Act, World, dir, open_and_read};
+use crate::story::StateHistory;
+use crate::world::{LogStep, World, dir, open_and_read};
 
 /// Each key's version, and its value unless it was removed.
 pub(super) type Records = BTreeMap<Vec<u8>, (u64, Option<Vec<u8>>)>;
@@ -103,9 +103,9 @@ fn tables_of(fs: &ModelFs, wal: &Wal<ModelFs>) -> TableDir<ModelFs> {
 
 /// Starts on a crashed disk, and checks all of it. Returns the index of the recorded snapshot, and the number of calls before the
 /// tables' recovery.
-pub(super) fn start(disk: &ModelFs, story: &Story) -> Result<(u64, u64), String> {
+pub(super) fn start(disk: &ModelFs, history: &StateHistory) -> Result<(u64, u64), String> {
     let (wal, state) = open_and_read(disk)?;
-    story.place(&state)?;
+    history.find_state(&state)?;
     let (dir, index, calls) = (tables_of(disk, &wal), state.base().index.0, disk.calls());
     let tables = dir.recover(index).map_err(|error| error.to_string())?;
     let found = map_of(&tables).map_err(|error| error.to_string())?;
@@ -122,18 +122,18 @@ pub(super) fn start(disk: &ModelFs, story: &Story) -> Result<(u64, u64), String>
 
 impl Node {
     /// With `records_states`, every moment of the disk is recorded.
-    pub(super) fn new(photos: bool) -> Self {
-        let mut log = World::new(1, photos);
+    pub(super) fn new(records_states: bool) -> Self {
+        let mut log = World::new(1, records_states);
         Self { dir: tables_of(&log.fs.clone(), log.wal()), log, recorded: 0 }
     }
 
     /// The index of the newest snapshot.
     fn latest(&self) -> u64 {
-        self.log.story.now().base().index.0
+        self.log.history.now().base().index.0
     }
 
     fn last(&self) -> u64 {
-        self.log.story.now().last().index.0
+        self.log.history.now().last().index.0
     }
 
     pub(super) fn run(&mut self, script: &[Step]) {
@@ -147,35 +147,35 @@ impl Node {
             Step::Snapshot(entries) => {
                 let name = TableName { after: self.latest(), through: self.latest() + entries as u64 };
                 if self.last() < name.through {
-                    self.log.run(&[Act::Append(entries, 8), Act::Sync])?;
+                    self.log.run(&[LogStep::Append(entries, 8), LogStep::Sync])?;
                     self.recorded = name.after;
                 }
                 write(self.dir.create(name, 0)?, &changes(name))?;
-                self.log.act(Act::Snapshot(0))?;
+                self.log.act(LogStep::Snapshot(0))?;
             }
             Step::Install(after, through) => {
                 let name = TableName { after, through };
                 let records = if after == 0 { pairs(changes(name)) } else { changes(name) };
                 write(self.dir.receive(name, self.recorded)?, &records)?;
-                self.log.act(Act::Install(through - self.last()))?;
+                self.log.act(LogStep::Install(through - self.last()))?;
             }
             Step::Record => {
-                self.log.act(Act::Sync)?;
+                self.log.act(LogStep::Sync)?;
                 self.recorded = self.latest();
-                self.log.act(Act::Chores)?;
+                self.log.act(LogStep::Chores)?;
             }
             Step::Merge(from, tombstones) => {
                 let tables = self.dir.open_cover(self.latest())?;
                 assert!(self.dir.merge(&tables[from..], self.recorded, tombstones, || false)?.is_some());
             }
             Step::Unlink => _ = self.dir.unlink_obsolete(self.recorded, true)?,
-            Step::Kill => self.restart(Act::Kill)?,
-            Step::PowerCut(seed) => self.restart(Act::PowerCut(seed))?,
+            Step::Kill => self.restart(LogStep::Kill)?,
+            Step::PowerCut(seed) => self.restart(LogStep::PowerCut(seed))?,
         }
         Ok(())
     }
 
-    fn restart(&mut self, crash: Act) -> Result<(), Failure> {
+    fn restart(&mut self, crash: LogStep) -> Result<(), Failure> {
         self.log.act(crash)?;
         (self.dir, self.recorded) = (tables_of(&self.log.fs.clone(), self.log.wal()), self.latest());
         Ok(self.dir.recover(self.recorded).map(drop)?)
@@ -183,7 +183,7 @@ impl Node {
 
     /// Lets another thread do all of `work` after `calls` more calls. The result says whether it has. That thread would wait for a
     /// directory sync to return, so these do not count.
-    pub(super) fn meanwhile(
+    pub(super) fn interleave_after(
         &self,
         mut calls: u64,
         work: impl FnOnce(&TableDir<ModelFs>) + Send + 'static,
@@ -202,10 +202,10 @@ impl Node {
 }
 
 /// Checks that a start on `disk` succeeds, and that the next one finds the same snapshot after any of these power cuts.
-pub(super) fn start_twice(disk: &ModelFs, story: &Story, cuts: &[Cut], when: &str) {
-    let (index, _) = start(disk, story).unwrap_or_else(|error| panic!("{error}\n{when}"));
+pub(super) fn start_twice(disk: &ModelFs, history: &StateHistory, cuts: &[Cut], when: &str) {
+    let (index, _) = start(disk, history).unwrap_or_else(|error| panic!("{error}\n{when}"));
     for cut in cuts {
-        let later = start(&disk.cut(*cut), story).map(|(index, _)| index);
+        let later = start(&disk.cut(*cut), history).map(|(index, _)| index);
         assert_eq!(later, Ok(index), "{when}, a start, and a power cut ({cut:?})");
     }
 }

@@ -118,7 +118,7 @@ impl World {
             sound.iter().all(|other| one == other || self.finds(*one, *other) || self.finds(*other, *one))
         });
         let is_quorum = |configuration: &Configuration| {
-            configuration.agrees(|incarnation: Incarnation| {
+            configuration.is_quorum(|incarnation: Incarnation| {
                 sound.iter().any(|at| self.nodes[*at].has_seat(incarnation))
             })
         };

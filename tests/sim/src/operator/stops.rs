@@ -71,7 +71,7 @@ impl World {
         let is_here = listed.and_then(|member| member.address.as_ref()?.socket()) == Some(address(at));
 
         let is_at_a_voters = has_dialled
-            && configuration.voting().iter().any(|(id, voter)| {
+            && configuration.incoming_voters().iter().any(|(id, voter)| {
                 let logged = voter.address.as_ref().and_then(|address| address.socket());
                 logged.or(life.line.0.get(&id.0).copied()) == Some(address(other))
             });

@@ -134,7 +134,7 @@ impl Format {
         let other = unsupported::advice_by_first_line(first);
         Ok(match (text.chars().next(), unsupported::advice_by_file_name(name)) {
             _ if ends(&[".csv", ".tsv"]) => Self::Csv,
-            _ if ends(&[".jsonl", ".ndjson"]) || pairs::begins(head) => Self::Jsonl,
+            _ if ends(&[".jsonl", ".ndjson"]) || pairs::starts_like_export(head) => Self::Jsonl,
             (Some('{'), _) if is_etcd => Self::Etcd,
             (Some('{'), _) => Self::Json,
             (Some('['), _) if other.is_none() => Self::Consul,
@@ -153,7 +153,7 @@ impl Format {
 pub(super) fn read_head(mut input: impl BufRead) -> io::Result<Vec<u8>> {
     let mut head = Vec::new();
     // Stop after the first line of JSON lines, so that a slow pipe does not block detection.
-    while (head.len() as u64) < HEAD_BYTES && !pairs::begins(&head) {
+    while (head.len() as u64) < HEAD_BYTES && !pairs::starts_like_export(&head) {
         if input.by_ref().take(HEAD_BYTES).read_until(b'\n', &mut head)? == 0 {
             break;
         }
