@@ -165,7 +165,6 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("storage/tests", &["crate", "raftmap_storage"]),
     ("storage/benches", &["crate", "raftmap_storage"]),
     ("net/src", &["crate"]),
-    ("net/examples", &["crate", "raftmap_net"]),
     ("examples", &["crate", "raftmap"]),
     ("benches", &["crate", "raftmap", "raftmap_storage"]),
     ("tests", &["crate", "raftmap", "raftmap_net", "raftmap_storage"]),
