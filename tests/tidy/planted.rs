@@ -119,7 +119,7 @@ fn the_purity_rule_detects_planted_io_and_clocks() {
         red(pure, "src/raft/log.rs", code);
         red(pure, "src/node/replica.rs", code);
         green(pure, "src/node/mod.rs", code);
-        green(pure, "src/raft/tests/files.rs", code);
+        green(pure, "src/raft/tests/harness/disk.rs", code);
     }
     green(
         pure,

@@ -2,11 +2,11 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::members::request_change;
-use super::steady::{
+use super::harness::steady::{
     LEADER, UNRESPONSIVE_TICKS, commit, configuration, dynamic_cluster, incarnation, node, request,
     request_twice, run_ticks, settle, static_cluster,
 };
+use super::members::request_change;
 use crate::raft::membership::configuration::BARRED_MAX;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{ChangeError, Version};

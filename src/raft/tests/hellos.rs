@@ -2,8 +2,8 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::cluster::{config, disk_id};
-use super::steady::incarnation;
+use super::harness::cluster::{config, disk_id};
+use super::harness::steady::incarnation;
 use super::units::{drain_messages, follower_of_two, restored};
 use crate::raft::membership::configuration::{ANY_DISK, MEMBERS_MAX};
 use crate::raft::{Body, Config, Incarnation, Raft, Version};

@@ -2,12 +2,12 @@
 
 use raftmap_storage::types::NodeId;
 
-use super::cluster::{Cluster, config, disk_id};
-use super::members::member;
-use super::steady::{
+use super::harness::cluster::{Cluster, config, disk_id};
+use super::harness::steady::{
     LEADER, UNRESPONSIVE_TICKS, commit, configuration, dynamic_cluster, incarnation, newcomer, node, request,
     request_twice, run_ticks, static_cluster,
 };
+use super::members::member;
 use crate::raft::membership::configuration::{LOST_DISK, MEMBERS_MAX, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::{Incarnation, Version};

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 
-use super::cluster::config;
+use super::harness::cluster::config;
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader as from_peer, restored};
 use crate::raft::entry::{self, VOTERS_MAX};
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use raftmap_storage::types::{NodeId, Position};
 
-use super::cluster::{Cluster, address};
-use super::dice::TestRng;
+use super::harness::cluster::{Cluster, address};
+use super::harness::rng::TestRng;
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};

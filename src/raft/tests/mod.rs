@@ -2,9 +2,7 @@
 #![allow(clippy::disallowed_methods, reason = "scripts are files, and a seed may come from the environment")]
 
 mod admin;
-mod cluster;
-mod dice;
-mod files;
+mod harness;
 mod hellos;
 mod joining;
 mod limits;
@@ -12,13 +10,10 @@ mod members;
 mod noise;
 mod queries;
 mod random;
-mod script;
 mod scripts;
 mod space;
 mod spans;
-mod steady;
 mod terms;
 mod tolerance;
-mod trace;
 mod units;
 mod validation;

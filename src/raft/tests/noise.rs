@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Entry, Index, Membership, NodeId, Position, SnapshotId, Term};
 
-use super::cluster::config;
-use super::dice::TestRng;
+use super::harness::cluster::config;
+use super::harness::rng::TestRng;
 use crate::raft::membership::configuration::{ANY_DISK, Configuration};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use raftmap_storage::types::{Batch, Entry, Index, NodeId, Position, SnapshotId};
 
-use super::cluster::{Cluster, config};
-use super::steady::{LEADER, commit, configuration, dynamic_cluster, node, run_ticks, settle};
+use super::harness::cluster::{Cluster, config};
+use super::harness::steady::{LEADER, commit, configuration, dynamic_cluster, node, run_ticks, settle};
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::{Append, BatchNumber, Body, Lookup, Ready, Regression, SoftState, entry};

@@ -6,8 +6,8 @@
 
 use raftmap_storage::types::{Index, NodeId, frame_len};
 
-use super::cluster::{Cluster, config};
-use super::dice::TestRng;
+use super::harness::cluster::{Cluster, config};
+use super::harness::rng::TestRng;
 use super::members;
 use crate::raft::Version;
 use crate::raft::{RoleKind, entry};
@@ -299,8 +299,9 @@ fn heal_and_converge(cluster: &mut Cluster, changes: bool) {
         cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.status()).collect();
     let configurations =
         cluster.members.values().flat_map(|member| &member.raft).map(|raft| raft.configuration());
-    let configurations: Vec<_> =
-        configurations.map(|configuration| super::trace::describe_configuration(configuration)).collect();
+    let configurations: Vec<_> = configurations
+        .map(|configuration| super::harness::trace::describe_configuration(configuration))
+        .collect();
     panic!("the cluster did not converge: {configurations:?} {states:#?}");
 }
 

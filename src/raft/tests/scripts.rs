@@ -4,7 +4,7 @@ macro_rules! scripts {
     ($($folder:ident { $($name:ident)* })*) => {
         $($(#[test]
         fn $name() {
-            super::script::run(concat!(stringify!($folder), "/", stringify!($name)));
+            super::harness::script::run(concat!(stringify!($folder), "/", stringify!($name)));
         })*)*
 
         #[test]

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Entry, Index, Position};
 
-use super::steady::{dynamic_cluster, node};
+use super::harness::steady::{dynamic_cluster, node};
 use super::units::{drain_messages, follower_of_two, from_leader};
 use crate::raft::{Append, AppendOutcome, Body, ProposeError, Raft, entry};
 

@@ -2,7 +2,7 @@
 
 use raftmap_storage::types::{Entry, Index, NodeId, Position};
 
-use super::cluster::{Cluster, config};
+use super::harness::cluster::{Cluster, config};
 use super::members;
 use super::units::{NoStore, follower_of_two, from_leader};
 use crate::raft::membership::request::{AdminError, AdminRequest, WantedRole};

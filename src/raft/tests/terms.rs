@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use raftmap_storage::types::{ClusterId, Index, NodeId, Term};
 
-use super::cluster::config;
+use super::harness::cluster::config;
 use super::units::{NoStore, drain_messages, follower_of_two, from_leader, restored};
 use crate::raft::entry::Bootstrap;
 use crate::raft::message::TERM_MAX;

@@ -2,8 +2,8 @@
 
 use raftmap_storage::types::{Index, NodeId};
 
-use super::cluster::{Cluster, config};
-use super::steady::{
+use super::harness::cluster::{Cluster, config};
+use super::harness::steady::{
     LEADER, UNRESPONSIVE_TICKS, dynamic_cluster, elect, incarnation, node, run_ticks, settle,
 };
 use crate::raft::log::Limits;

@@ -12,7 +12,7 @@ use raftmap_storage::types::{
     frame_len,
 };
 
-use super::cluster::{config, disk_id};
+use super::harness::cluster::{config, disk_id};
 use crate::raft::config::{ConfigError, Restored};
 use crate::raft::disk::Disk;
 use crate::raft::entry::VOTERS_MAX;

@@ -3,9 +3,9 @@
 use bytes::Bytes;
 use raftmap_storage::types::{Entry, Index, NodeId, Position, SnapshotId, Term};
 
-use super::cluster::config;
+use super::harness::cluster::config;
+use super::harness::steady::incarnation;
 use super::members::member;
-use super::steady::incarnation;
 use super::units::{follower_of_two, from_leader, restored};
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX, Role};
 use crate::raft::message::INDEX_MAX;

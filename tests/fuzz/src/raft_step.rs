@@ -16,10 +16,10 @@ use raftmap_storage::types::{HardState, Index, Membership, NodeId, Position, Sna
 use crate::input::Input;
 use crate::{memory, messages};
 
-#[path = "../../../src/raft/tests/files.rs"]
+#[path = "../../../src/raft/tests/harness/disk.rs"]
 #[allow(dead_code, reason = "the core's own tests use the rest")]
-mod files;
-use files::{Disk, Queue, frames};
+mod disk;
+use disk::{Disk, Queue, frames};
 
 const ME: NodeId = NodeId(1);
 /// Calls of one input.

@@ -3,26 +3,26 @@
 use raftmap_storage::types::NodeId;
 
 use super::cluster::{Cluster, address, config, disk_id};
-use super::members::{record_disk_ids, request_change};
 use crate::raft::membership::configuration::Configuration;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
+use crate::raft::tests::members::{record_disk_ids, request_change};
 use crate::raft::{Config, Incarnation, Raft, RoleKind, Version};
 
-pub(super) const LEADER: NodeId = NodeId(1);
+pub(in crate::raft::tests) const LEADER: NodeId = NodeId(1);
 /// Ticks after which a leader no longer counts a silent follower as heard: three quorum checks.
-pub(super) const UNRESPONSIVE_TICKS: u64 = 30;
+pub(in crate::raft::tests) const UNRESPONSIVE_TICKS: u64 = 30;
 
-pub(super) fn node(cluster: &mut Cluster, id: u64) -> &mut Raft {
+pub(in crate::raft::tests) fn node(cluster: &mut Cluster, id: u64) -> &mut Raft {
     cluster.raft(NodeId(id)).unwrap()
 }
 
 /// A node on its first disk.
-pub(super) fn incarnation(id: u64) -> Incarnation {
+pub(in crate::raft::tests) fn incarnation(id: u64) -> Incarnation {
     Incarnation { id: NodeId(id), disk: disk_id(NodeId(id), 1) }
 }
 
 /// Delivers messages until none is left. No time passes.
-pub(super) fn settle(cluster: &mut Cluster) {
+pub(in crate::raft::tests) fn settle(cluster: &mut Cluster) {
     cluster.ids().into_iter().for_each(|id| cluster.process_ready(id));
     while let Some(envelope) = cluster.network.pop_front() {
         if cluster.members.contains_key(&envelope.to) && !cluster.is_cut(envelope.from.id, envelope.to) {
@@ -33,7 +33,7 @@ pub(super) fn settle(cluster: &mut Cluster) {
 }
 
 /// Lets time pass on all nodes, and delivers all messages after each tick.
-pub(super) fn run_ticks(cluster: &mut Cluster, ticks: u64) {
+pub(in crate::raft::tests) fn run_ticks(cluster: &mut Cluster, ticks: u64) {
     for _ in 0..ticks {
         cluster.ids().into_iter().for_each(|id| cluster.tick(id));
         settle(cluster);
@@ -41,7 +41,7 @@ pub(super) fn run_ticks(cluster: &mut Cluster, ticks: u64) {
 }
 
 /// Makes node 1 the leader. Afterwards the followers know that its no-op is committed.
-pub(super) fn elect(cluster: &mut Cluster) {
+pub(in crate::raft::tests) fn elect(cluster: &mut Cluster) {
     while node(cluster, 1).soft_state().role == RoleKind::Follower {
         cluster.tick(LEADER);
     }
@@ -51,14 +51,14 @@ pub(super) fn elect(cluster: &mut Cluster) {
 }
 
 /// A cluster at cluster version 1. It stays there, because its members have exchanged no hellos.
-pub(super) fn static_cluster(size: u64, max_protocol: Version) -> Cluster {
+pub(in crate::raft::tests) fn static_cluster(size: u64, max_protocol: Version) -> Cluster {
     let mut cluster = Cluster::new(size, |id| Config { max_protocol, ..config(id) });
     elect(&mut cluster);
     cluster
 }
 
 /// A cluster at cluster version 2.
-pub(super) fn dynamic_cluster(size: u64) -> Cluster {
+pub(in crate::raft::tests) fn dynamic_cluster(size: u64) -> Cluster {
     let mut cluster = static_cluster(size, Version::V1);
     let mut next = configuration(&mut cluster);
     record_disk_ids(&cluster, &mut next);
@@ -68,19 +68,22 @@ pub(super) fn dynamic_cluster(size: u64) -> Cluster {
 }
 
 /// The leader's newest configuration.
-pub(super) fn configuration(cluster: &mut Cluster) -> Configuration {
+pub(in crate::raft::tests) fn configuration(cluster: &mut Cluster) -> Configuration {
     (**node(cluster, 1).configuration()).clone()
 }
 
 /// Appends a configuration and commits it. A joint configuration stays in effect until the next tick.
-pub(super) fn commit(cluster: &mut Cluster, next: Configuration) {
+pub(in crate::raft::tests) fn commit(cluster: &mut Cluster, next: Configuration) {
     let position = request_change(cluster, LEADER, next).unwrap();
     settle(cluster);
     assert_eq!(node(cluster, 1).commit_index(), position.index);
 }
 
 /// The leader's response to an admin request. The messages that it causes are delivered afterwards.
-pub(super) fn request(cluster: &mut Cluster, admin_request: &AdminRequest) -> Result<(), AdminError> {
+pub(in crate::raft::tests) fn request(
+    cluster: &mut Cluster,
+    admin_request: &AdminRequest,
+) -> Result<(), AdminError> {
     let response = node(cluster, 1).admin_request(admin_request);
     settle(cluster);
     response
@@ -88,14 +91,17 @@ pub(super) fn request(cluster: &mut Cluster, admin_request: &AdminRequest) -> Re
 
 /// Makes a request that takes one round trip, and returns the response to its repetition.
 #[track_caller]
-pub(super) fn request_twice(cluster: &mut Cluster, admin_request: &AdminRequest) -> Result<(), AdminError> {
+pub(in crate::raft::tests) fn request_twice(
+    cluster: &mut Cluster,
+    admin_request: &AdminRequest,
+) -> Result<(), AdminError> {
     let first = request(cluster, admin_request);
     assert!(matches!(first, Err(AdminError::UnderWay { .. })), "{first:?}");
     request(cluster, admin_request)
 }
 
 /// A node with an empty log that wants to become a voter.
-pub(super) fn newcomer(id: u64) -> Joiner {
+pub(in crate::raft::tests) fn newcomer(id: u64) -> Joiner {
     Joiner {
         incarnation: incarnation(id),
         max_protocol: Version::V2,

@@ -10,7 +10,7 @@ use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::raft::message::AppendOutcome;
 use crate::raft::{Append, Body, Known, Message, Ready, RoleKind, SoftState, StaleDirectoryReport};
 
-pub(super) fn role(role: RoleKind) -> &'static str {
+pub(in crate::raft::tests) fn role(role: RoleKind) -> &'static str {
     match role {
         RoleKind::Follower => "follower",
         RoleKind::PreCandidate => "pre-candidate",
@@ -19,7 +19,7 @@ pub(super) fn role(role: RoleKind) -> &'static str {
     }
 }
 
-pub(super) fn describe(message: &Message) -> String {
+pub(in crate::raft::tests) fn describe(message: &Message) -> String {
     let answer = |granted: &bool| if *granted { "granted" } else { "refused" };
     let body = match &message.body {
         Body::PreVote { last } => format!("PreVote last={last}"),
@@ -64,7 +64,7 @@ fn describe_entries(entries: &[Entry]) -> String {
 }
 
 /// The members, and after a bar the outgoing voters: `n1 n2 n4? | n1 n2 n3`.
-pub(super) fn describe_configuration(configuration: &Configuration) -> String {
+pub(in crate::raft::tests) fn describe_configuration(configuration: &Configuration) -> String {
     let member = |(id, member): (&NodeId, &Member)| match member.role {
         Role::Voter => format!("n{id}"),
         Role::Learner => format!("(n{id})"),
@@ -96,7 +96,7 @@ fn describe_entry(entry: &Entry) -> String {
 
 impl Cluster {
     /// Traces the work in a `Ready`. Messages are traced when they arrive.
-    pub(super) fn trace_ready(&mut self, id: NodeId, ready: &Ready) {
+    pub(in crate::raft::tests) fn trace_ready(&mut self, id: NodeId, ready: &Ready) {
         if let Some((_, batch)) = &ready.batch {
             let mut line = format!("n{id} writes");
             if let Some(HardState { term, vote }) = batch.hard_state {

@@ -8,24 +8,24 @@ use crate::raft::{BatchNumber, EvictedEntries, ReadError, entry};
 
 /// The durable state, which a node finds after a crash.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Disk {
-    pub(super) hard_state: HardState,
-    pub(super) snapshot: Option<SnapshotId>,
+pub(crate) struct Disk {
+    pub(crate) hard_state: HardState,
+    pub(crate) snapshot: Option<SnapshotId>,
     /// Entries above the snapshot, each once for every index that it spans.
-    pub(super) log: Vec<Entry>,
+    pub(crate) log: Vec<Entry>,
     /// Entries that the snapshot covers and no leader replaced. They stay readable through open segments.
-    pub(super) evicted: Vec<Entry>,
+    pub(crate) evicted: Vec<Entry>,
     /// Evicted entries are read asynchronously: the first read returns `None`.
-    pub(super) slow: bool,
+    pub(crate) slow: bool,
     /// The first indexes of the pending reads.
-    pub(super) reading: BTreeSet<Index>,
+    pub(crate) reading: BTreeSet<Index>,
     /// The first indexes of the completed reads.
-    pub(super) here: BTreeSet<Index>,
+    pub(crate) here: BTreeSet<Index>,
 }
 
 /// The unit of an atomic write.
 #[derive(Clone, Debug)]
-pub(super) enum Frame {
+pub(crate) enum Frame {
     HardState(HardState),
     Truncate(Position),
     Entry(Entry),
@@ -33,13 +33,13 @@ pub(super) enum Frame {
 }
 
 /// A copy of the entry for each index that it spans.
-pub(super) fn at_each_index(entry: Entry) -> impl Iterator<Item = Entry> {
+pub(crate) fn at_each_index(entry: Entry) -> impl Iterator<Item = Entry> {
     let span = entry::span(&entry.payload) as usize;
     std::iter::repeat_n(entry, span)
 }
 
 /// The frames of a batch, in the order of the file.
-pub(super) fn frames(batch: &Batch) -> Vec<Frame> {
+pub(crate) fn frames(batch: &Batch) -> Vec<Frame> {
     let mut frames = Vec::new();
     frames.extend(batch.hard_state.map(Frame::HardState));
     frames.extend(batch.truncate.map(Frame::Truncate));
@@ -49,15 +49,15 @@ pub(super) fn frames(batch: &Batch) -> Vec<Frame> {
 }
 
 impl Disk {
-    pub(super) fn base(&self) -> Position {
+    pub(crate) fn base(&self) -> Position {
         self.snapshot.map_or(Position::ZERO, |snapshot| snapshot.position)
     }
 
-    pub(super) fn last(&self) -> Position {
+    pub(crate) fn last(&self) -> Position {
         self.log.last().map_or(self.base(), |entry| entry.position)
     }
 
-    pub(super) fn position_at(&self, index: Index) -> Option<Position> {
+    pub(crate) fn position_at(&self, index: Index) -> Option<Position> {
         let base = self.base();
         if index == base.index {
             return Some(base);
@@ -67,11 +67,11 @@ impl Disk {
     }
 
     /// Whether this very entry, or a snapshot above it, is durable.
-    pub(super) fn holds(&self, position: Position) -> bool {
+    pub(crate) fn holds(&self, position: Position) -> bool {
         position.index < self.base().index || self.position_at(position.index) == Some(position)
     }
 
-    pub(super) fn metas(&self) -> Vec<EntryMeta> {
+    pub(crate) fn metas(&self) -> Vec<EntryMeta> {
         let meta = |(index, entry): (u64, &Entry)| {
             let payload_len = if index == entry.position.index.0 { entry.payload.len() as u32 } else { 0 };
             EntryMeta { term: entry.position.term, payload_len }
@@ -80,12 +80,12 @@ impl Disk {
     }
 
     /// Completes the pending reads.
-    pub(super) fn complete_reads(&mut self) {
+    pub(crate) fn complete_reads(&mut self) {
         self.here = std::mem::take(&mut self.reading);
     }
 
     /// Writes a frame, holding the core to the rules of the file format.
-    pub(super) fn write(&mut self, frame: Frame) {
+    pub(crate) fn write(&mut self, frame: Frame) {
         match frame {
             Frame::HardState(hard_state) => {
                 assert!(hard_state.term >= self.hard_state.term, "term goes back on disk");
@@ -153,4 +153,4 @@ impl EvictedEntries for Disk {
 }
 
 /// Batches between the core and its disk.
-pub(super) type Queue = VecDeque<(BatchNumber, Batch)>;
+pub(crate) type Queue = VecDeque<(BatchNumber, Batch)>;

@@ -9,7 +9,7 @@ use raftmap_storage::types::{
     DiskId, Entry, HardState, Index, Membership, NodeId, Position, SnapshotId, Term,
 };
 
-use super::files::{Disk, Queue, at_each_index, frames};
+use super::disk::{Disk, Queue, at_each_index, frames};
 use crate::raft::Version;
 use crate::raft::log::Limits;
 use crate::raft::membership::configuration::{ANY_DISK, Address, Configuration};
@@ -21,39 +21,39 @@ use crate::raft::{
 
 /// A message in flight.
 #[derive(Clone, Debug)]
-pub(super) struct Envelope {
-    pub(super) from: Incarnation,
-    pub(super) to: NodeId,
-    pub(super) message: Message,
+pub(in crate::raft::tests) struct Envelope {
+    pub(in crate::raft::tests) from: Incarnation,
+    pub(in crate::raft::tests) to: NodeId,
+    pub(in crate::raft::tests) message: Message,
 }
 
 #[derive(Debug)]
-pub(super) struct Member {
-    pub(super) config: Config,
+pub(in crate::raft::tests) struct Member {
+    pub(in crate::raft::tests) config: Config,
     /// `None` while it is down.
-    pub(super) raft: Option<Raft>,
-    pub(super) disk: Disk,
-    pub(super) queue: Queue,
+    pub(in crate::raft::tests) raft: Option<Raft>,
+    pub(in crate::raft::tests) disk: Disk,
+    pub(in crate::raft::tests) queue: Queue,
     /// The node joined after the log's first entry, so with an empty log it knows no members.
     late: bool,
     /// Syncs complete only when the test says so.
-    pub(super) held: bool,
+    pub(in crate::raft::tests) held: bool,
     /// The map: every entry since the first, as applied.
-    pub(super) machine: Vec<Entry>,
+    pub(in crate::raft::tests) machine: Vec<Entry>,
     /// The commit index at the start of each pending read.
-    pub(super) reads: BTreeMap<ReadId, Index>,
+    pub(in crate::raft::tests) reads: BTreeMap<ReadId, Index>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Cluster {
+pub(in crate::raft::tests) struct Cluster {
     /// The voters of the bootstrap entry.
     initial_members: BTreeSet<NodeId>,
-    pub(super) members: BTreeMap<NodeId, Member>,
-    pub(super) network: VecDeque<Envelope>,
+    pub(in crate::raft::tests) members: BTreeMap<NodeId, Member>,
+    pub(in crate::raft::tests) network: VecDeque<Envelope>,
     /// Partitioned links.
-    pub(super) cut: BTreeSet<(NodeId, NodeId)>,
+    pub(in crate::raft::tests) cut: BTreeSet<(NodeId, NodeId)>,
     /// Bytes of a snapshot for each entry that it holds.
-    pub(super) map_bytes: u64,
+    pub(in crate::raft::tests) map_bytes: u64,
     /// Lost disks with their contents: their acknowledgements were valid when they were sent.
     lost: BTreeMap<Incarnation, Disk>,
     /// Incarnations that were voters in some configuration.
@@ -61,22 +61,22 @@ pub(super) struct Cluster {
     /// Snapshot contents, by position.
     files: BTreeMap<(Index, Term), Vec<Entry>>,
     /// The trace, one event per line.
-    pub(super) trace: Vec<String>,
+    pub(in crate::raft::tests) trace: Vec<String>,
     /// Turns the trace off.
-    pub(super) quiet: bool,
+    pub(in crate::raft::tests) quiet: bool,
     /// Leaders by term: one each (Election Safety).
     leaders: BTreeMap<Term, Incarnation>,
     /// Granted votes, by term and voter: one each.
     votes: BTreeMap<(Term, Incarnation), NodeId>,
     /// All entries that any member has committed.
-    pub(super) committed_entries: Vec<Entry>,
+    pub(in crate::raft::tests) committed_entries: Vec<Entry>,
     /// A disk has lost synced data, so a committed entry need not be on a majority any more.
-    pub(super) has_lost_data: bool,
+    pub(in crate::raft::tests) has_lost_data: bool,
     /// The voter check that a script began last.
-    pub(super) voter_check: Option<crate::raft::VoterCheck>,
+    pub(in crate::raft::tests) voter_check: Option<crate::raft::VoterCheck>,
 }
 
-pub(super) fn config(id: NodeId) -> Config {
+pub(in crate::raft::tests) fn config(id: NodeId) -> Config {
     Config {
         id,
         disk: disk_id(id, 1),
@@ -101,12 +101,12 @@ pub(super) fn config(id: NodeId) -> Config {
 }
 
 /// A node's address.
-pub(super) fn address(id: NodeId) -> Address {
+pub(in crate::raft::tests) fn address(id: NodeId) -> Address {
     format!("n{id}:1").parse().unwrap()
 }
 
 /// The id of a node's `count`th disk.
-pub(super) fn disk_id(id: NodeId, count: u8) -> DiskId {
+pub(in crate::raft::tests) fn disk_id(id: NodeId, count: u8) -> DiskId {
     let mut bytes = [count; 16];
     bytes[..8].copy_from_slice(&id.0.to_le_bytes());
     DiskId(bytes)
@@ -125,7 +125,7 @@ fn bootstrapped_disk(voters: &BTreeSet<NodeId>) -> Disk {
 }
 
 impl Cluster {
-    pub(super) fn new(size: u64, config: impl Fn(NodeId) -> Config) -> Self {
+    pub(in crate::raft::tests) fn new(size: u64, config: impl Fn(NodeId) -> Config) -> Self {
         let voters: BTreeSet<NodeId> = (1..=size).map(NodeId).collect();
         let mut cluster = Self { initial_members: voters.clone(), ..Self::default() };
         for id in &voters {
@@ -150,7 +150,7 @@ impl Cluster {
     }
 
     /// Connects a member to all running members.
-    pub(super) fn connect(&mut self, id: NodeId) {
+    pub(in crate::raft::tests) fn connect(&mut self, id: NodeId) {
         let runs = |other: &NodeId| self.members[other].raft.is_some();
         for other in self.ids().into_iter().filter(runs).filter(|other| *other != id).collect::<Vec<_>>() {
             for (at, met) in [(id, other), (other, id)] {
@@ -165,12 +165,12 @@ impl Cluster {
     }
 
     /// A node id with its current disk id.
-    pub(super) fn incarnation(&self, id: NodeId) -> Incarnation {
+    pub(in crate::raft::tests) fn incarnation(&self, id: NodeId) -> Incarnation {
         Incarnation { id, disk: self.members[&id].config.disk }
     }
 
     /// Whether this incarnation's disk still exists and holds the entry.
-    pub(super) fn is_on_disk(&self, incarnation: Incarnation, position: Position) -> bool {
+    pub(in crate::raft::tests) fn is_on_disk(&self, incarnation: Incarnation, position: Position) -> bool {
         let has_disk =
             |member: &Member| incarnation.disk == ANY_DISK || member.config.disk == incarnation.disk;
         self.members
@@ -179,7 +179,7 @@ impl Cluster {
     }
 
     /// The configuration in effect after these entries, which start at index 1.
-    pub(super) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
+    pub(in crate::raft::tests) fn configuration_of(&self, content: &[Entry]) -> Arc<Configuration> {
         configurations(content).last().map_or_else(
             || Arc::new(Configuration::first(&self.initial_members)),
             |(_, configuration)| configuration,
@@ -187,20 +187,20 @@ impl Cluster {
     }
 
     /// The newest configuration that a member would find after a crash.
-    pub(super) fn newest_on_disk(&self, id: NodeId) -> Arc<Configuration> {
+    pub(in crate::raft::tests) fn newest_on_disk(&self, id: NodeId) -> Arc<Configuration> {
         let in_log =
             configurations(&self.members[&id].disk.log).next_back().map(|(_, configuration)| configuration);
         in_log.unwrap_or_else(|| self.snapshot_configuration(id))
     }
 
     /// The configuration where a member's log begins.
-    pub(super) fn snapshot_configuration(&self, id: NodeId) -> Arc<Configuration> {
+    pub(in crate::raft::tests) fn snapshot_configuration(&self, id: NodeId) -> Arc<Configuration> {
         let base = self.members[&id].disk.base();
         self.configuration_of(self.files.get(&(base.index, base.term)).map_or(&[][..], Vec::as_slice))
     }
 
     /// Starts a node on a new disk: empty, or with a snapshot of another member's applied entries.
-    pub(super) fn join(&mut self, id: NodeId, from: Option<NodeId>) {
+    pub(in crate::raft::tests) fn join(&mut self, id: NodeId, from: Option<NodeId>) {
         let snapshot = from.map(|from| self.add_file(self.members[&from].machine.clone()));
         let before = self.members.get(&id).map_or(0, |member| member.config.disk.0[15]);
         let config = self.members.values().next().unwrap().config.clone();
@@ -221,24 +221,24 @@ impl Cluster {
         self.start(id);
     }
 
-    pub(super) fn ids(&self) -> Vec<NodeId> {
+    pub(in crate::raft::tests) fn ids(&self) -> Vec<NodeId> {
         self.members.keys().copied().collect()
     }
 
-    pub(super) fn member(&mut self, id: NodeId) -> &mut Member {
+    pub(in crate::raft::tests) fn member(&mut self, id: NodeId) -> &mut Member {
         self.members.get_mut(&id).unwrap()
     }
 
-    pub(super) fn raft(&mut self, id: NodeId) -> Option<&mut Raft> {
+    pub(in crate::raft::tests) fn raft(&mut self, id: NodeId) -> Option<&mut Raft> {
         self.member(id).raft.as_mut()
     }
 
-    pub(super) fn trace_line(&mut self, line: String) {
+    pub(in crate::raft::tests) fn trace_line(&mut self, line: String) {
         self.trace.push(line);
     }
 
     /// Starts a member from its disk.
-    pub(super) fn start(&mut self, id: NodeId) {
+    pub(in crate::raft::tests) fn start(&mut self, id: NodeId) {
         let late = self.members[&id].late;
         let voters = if late { BTreeSet::new() } else { self.initial_members.clone() };
         let base = self.members[&id].disk.base();
@@ -274,7 +274,7 @@ impl Cluster {
     }
 
     /// Cuts the power. Of the unsynced frames, the first `frames_kept` survive.
-    pub(super) fn crash(&mut self, id: NodeId, mut frames_kept: usize) {
+    pub(in crate::raft::tests) fn crash(&mut self, id: NodeId, mut frames_kept: usize) {
         let member = self.member(id);
         member.raft = None;
         member.reads.clear();
@@ -289,7 +289,7 @@ impl Cluster {
     }
 
     /// Takes and carries out everything that the core has ready.
-    pub(super) fn process_ready(&mut self, id: NodeId) {
+    pub(in crate::raft::tests) fn process_ready(&mut self, id: NodeId) {
         loop {
             let member = self.members.get_mut(&id).unwrap();
             let Some(raft) = &mut member.raft else { return };
@@ -352,7 +352,7 @@ impl Cluster {
     }
 
     /// The oldest batch becomes durable.
-    pub(super) fn sync(&mut self, id: NodeId) {
+    pub(in crate::raft::tests) fn sync(&mut self, id: NodeId) {
         let member = self.members.get_mut(&id).unwrap();
         let Some((number, batch)) = member.queue.pop_front() else { return };
         frames(&batch).into_iter().for_each(|frame| member.disk.write(frame));
@@ -363,7 +363,7 @@ impl Cluster {
     }
 
     /// Completes the pending reads of a slow disk.
-    pub(super) fn complete_reads(&mut self, id: NodeId) {
+    pub(in crate::raft::tests) fn complete_reads(&mut self, id: NodeId) {
         let member = self.member(id);
         member.disk.complete_reads();
         if let Some(raft) = &mut member.raft {
@@ -470,7 +470,7 @@ impl Cluster {
     }
 
     /// Log Matching: two logs that share an entry share all before it. Every map is a prefix of the committed entries.
-    pub(super) fn check_logs_and_maps(&self) {
+    pub(in crate::raft::tests) fn check_logs_and_maps(&self) {
         let rafts: Vec<&Raft> = self.members.values().filter_map(|member| member.raft.as_ref()).collect();
         for (a, b) in rafts.iter().flat_map(|a| rafts.iter().map(move |b| (&a.core.log, &b.core.log))) {
             let mut shared = false;
@@ -500,33 +500,33 @@ impl Cluster {
         }
     }
 
-    pub(super) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
+    pub(in crate::raft::tests) fn is_cut(&self, from: NodeId, to: NodeId) -> bool {
         self.cut.contains(&(from, to)) || self.members[&to].raft.is_none()
     }
 
     /// Delivers a message, and carries out the receiver's work.
-    pub(super) fn deliver(&mut self, envelope: Envelope) {
+    pub(in crate::raft::tests) fn deliver(&mut self, envelope: Envelope) {
         if let Some(raft) = self.raft(envelope.to) {
             raft.step(envelope.from, envelope.message);
         }
         self.process_ready(envelope.to);
     }
 
-    pub(super) fn tick(&mut self, id: NodeId) {
+    pub(in crate::raft::tests) fn tick(&mut self, id: NodeId) {
         if let Some(raft) = self.raft(id) {
             raft.tick();
         }
         self.process_ready(id);
     }
 
-    pub(super) fn leader(&self) -> Option<NodeId> {
+    pub(in crate::raft::tests) fn leader(&self) -> Option<NodeId> {
         let leads = |member: &&Member| {
             member.raft.as_ref().is_some_and(|raft| raft.soft_state().role == RoleKind::Leader)
         };
         self.members.values().filter(leads).map(|member| member.config.id).next_back()
     }
 
-    pub(super) fn read(&mut self, id: NodeId) -> Option<Result<ReadId, ReadIndexError>> {
+    pub(in crate::raft::tests) fn read(&mut self, id: NodeId) -> Option<Result<ReadId, ReadIndexError>> {
         let acknowledged = Index(self.committed_entries.len() as u64);
         let read = self.raft(id)?.read_index();
         if let Ok(read) = read {
@@ -536,7 +536,7 @@ impl Cluster {
     }
 
     /// Publishes a snapshot of what is applied and durable.
-    pub(super) fn snapshot(&mut self, id: NodeId) -> Option<SnapshotId> {
+    pub(in crate::raft::tests) fn snapshot(&mut self, id: NodeId) -> Option<SnapshotId> {
         let member = self.members.get_mut(&id).unwrap();
         let raft = member.raft.as_mut()?;
         let status = raft.status();
@@ -554,7 +554,13 @@ impl Cluster {
     }
 
     /// Delivers a complete snapshot file.
-    pub(super) fn install(&mut self, from: NodeId, to: NodeId, term: Term, snapshot: SnapshotId) {
+    pub(in crate::raft::tests) fn install(
+        &mut self,
+        from: NodeId,
+        to: NodeId,
+        term: Term,
+        snapshot: SnapshotId,
+    ) {
         let configuration =
             self.configuration_of(&self.files[&(snapshot.position.index, snapshot.position.term)]);
         let message = Message { term, body: Body::InstallSnapshot { snapshot, configuration } };
@@ -562,7 +568,7 @@ impl Cluster {
     }
 
     /// Pretends that a file with these committed entries exists.
-    pub(super) fn add_file(&mut self, content: Vec<Entry>) -> SnapshotId {
+    pub(in crate::raft::tests) fn add_file(&mut self, content: Vec<Entry>) -> SnapshotId {
         let position = content.last().unwrap().position;
         self.files.insert((position.index, position.term), content);
         snapshot_id(position, self.map_bytes)

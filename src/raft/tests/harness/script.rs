@@ -48,18 +48,18 @@ use bytes::Bytes;
 use raftmap_storage::types::{ClusterId, Entry, HardState, Index, NodeId, Position, SnapshotId, Term};
 
 use super::cluster::{Cluster, Envelope, address, config, disk_id};
-use super::files::{Disk, Queue};
-use super::members::{joiner, member, record_disk_ids, request_change};
+use super::disk::{Disk, Queue};
 use super::trace::{describe, describe_configuration, role};
 use crate::raft::Version;
 use crate::raft::entry;
 use crate::raft::membership::configuration::{Configuration, Role};
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 use crate::raft::message::AppendOutcome;
+use crate::raft::tests::members::{joiner, member, record_disk_ids, request_change};
 use crate::raft::{Append, Body, Incarnation, Message, PeerState, RoleKind, Start};
 
 /// Runs `src/raft/testscripts/{name}.txt`; `name` includes the folder.
-pub(super) fn run(name: &str) {
+pub(in crate::raft::tests) fn run(name: &str) {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("src/raft/testscripts/{name}.txt"));
     let expected = std::fs::read_to_string(&path).unwrap();
     let mut cluster = Cluster::default();
