@@ -18,7 +18,7 @@ use tokio::task::JoinSet;
 use super::dial::{self, DialBackoff};
 use super::greet::Established;
 use super::rivals::Rivals;
-use super::share::{RateLimit, WRITE_BYTES};
+use super::throttle::{RateLimit, WRITE_BYTES};
 use super::{Class, Event, Rival, Shared, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
 use crate::limits::Limits;

@@ -18,8 +18,8 @@ mod handler;
 mod link;
 mod links;
 mod rivals;
-mod share;
 mod snapshot;
+mod throttle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;

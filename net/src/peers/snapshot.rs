@@ -20,7 +20,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::Shared;
 use super::link::Link;
-use super::share::{SnapshotThrottle, WRITE_BYTES};
+use super::throttle::{SnapshotThrottle, WRITE_BYTES};
 use crate::frame::{Frame, FrameError, SNAPSHOT_ACCEPT, SNAPSHOT_DONE, SNAPSHOT_OFFER, SNAPSHOT_REFUSE};
 use crate::stream::{FrameReader, StreamError, write_frame};
 use crate::supervise::lock;

@@ -12,9 +12,9 @@
 //!
 //! One relay in front of each server is enough to partition a cluster, because faults can be set per source.
 
+mod link;
 mod queue;
-mod road;
-mod way;
+mod route;
 
 use std::collections::BTreeMap;
 use std::io;
@@ -25,11 +25,11 @@ use std::time::Instant;
 use tokio::net::UdpSocket;
 use tokio::task::{JoinHandle, JoinSet};
 
+use link::OneWayLink;
 use queue::DelayQueue;
-use road::RelayRoutes;
-use way::OneWayLink;
+use route::RelayRoutes;
 
-pub use way::{Counts, Weather};
+pub use link::{Counts, Weather};
 
 /// Limit on concurrent sources, each with its own socket. A further source evicts the least recently active one.
 pub const SOURCES_MAX: usize = 512;

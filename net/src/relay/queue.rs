@@ -10,7 +10,7 @@ use tokio::net::UdpSocket;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::way::OneWayLink;
+use super::link::OneWayLink;
 
 /// Limit on the delayed bytes in one relay; a datagram that does not fit is dropped.
 const BYTES_MAX: usize = 16 << 20;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::deeds::{TextOperation, TextRequest, TextResponse, history};
+use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use super::world::{HistoryRng, HistoryShape, run};
 use crate::check::{Findings, by_key, search, witness};
 

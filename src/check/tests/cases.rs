@@ -1,7 +1,7 @@
 //! Hand-written cases: correct histories are not flagged, and each checker that can see a violation counts it once, under its
 //! kind.
 
-use super::deeds::{TextOperation, TextRequest, TextResponse, history};
+use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use crate::check::Kind::{
     self, Doubled, Lost, Miscompared, NeverSent, NoOrder, Reordered, StaleRead, TornRead,
 };

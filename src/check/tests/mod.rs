@@ -2,6 +2,6 @@
 
 mod brute;
 mod cases;
-mod deeds;
-mod lies;
+mod injected;
+mod operations;
 mod world;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::deeds::{TextOperation, TextRequest, TextResponse};
+use super::operations::{TextOperation, TextRequest, TextResponse};
 
 /// SplitMix64.
 pub(super) struct HistoryRng(u64);

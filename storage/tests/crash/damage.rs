@@ -7,7 +7,7 @@ use raftmap_storage::model::{Cut, ModelFs};
 use raftmap_storage::types::frame_len;
 use raftmap_storage::{OpenError, verify};
 
-use crate::story::{State, StateHistory};
+use crate::history::{State, StateHistory};
 use crate::world::{LogStep, World, dir, open_and_read, read_state, segments, try_open};
 
 use LogStep::*;

@@ -6,7 +6,7 @@ use std::collections::HashSet;
 use raftmap_storage::model::{Cut, ModelFs};
 use raftmap_storage::{OpenError, verify};
 
-use crate::story::{State, find_state};
+use crate::history::{State, find_state};
 use crate::world::{LogStep, Moment, World, dir, open_and_read};
 use crate::{exhaustive, sample};
 

@@ -5,8 +5,8 @@ use raftmap_storage::model::{Cut, Effect, ModelFs};
 use raftmap_storage::types::Batch;
 
 use crate::explore::outcomes;
+use crate::history::{State, StateHistory};
 use crate::sample;
-use crate::story::{State, StateHistory};
 use crate::world::{LogStep, World, open_and_read, try_open};
 
 use LogStep::*;

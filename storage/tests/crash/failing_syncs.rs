@@ -45,7 +45,7 @@ fn run(on: Op, nth: u64, effect: Effect) -> Option<Moment> {
             let _ = world.run(SCRIPT);
             world.history
         }
-        Err(_) => crate::story::StateHistory::default(),
+        Err(_) => crate::history::StateHistory::default(),
     };
     (fs.count(on) > nth).then_some(Moment { disk: fs, call: nth, history, act: None })
 }

@@ -13,7 +13,7 @@ use raftmap_storage::{
     Chore, ChoreDone, Identity, OpenError, Options, Reclaim, Recovered, Wal, find, open, open_keeping,
 };
 
-use crate::story::{Item, State, StateHistory};
+use crate::history::{Item, State, StateHistory};
 
 pub(crate) const DIR: &str = "/data";
 

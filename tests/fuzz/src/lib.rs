@@ -13,6 +13,7 @@
     reason = "all of this is a test: it says what is wrong by a panic, and nobody depends on it"
 )]
 
+mod client_messages;
 mod config;
 mod frame;
 mod input;
@@ -26,13 +27,12 @@ mod snapshot;
 mod span;
 mod table;
 mod wal;
-mod words;
 
 // Models shared with other tests, under the module names that those use.
 use raftmap::raft;
-#[path = "../../../storage/tests/crash/story.rs"]
+#[path = "../../../storage/tests/crash/history.rs"]
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]
-mod story;
+mod history;
 #[path = "../../../storage/tests/crash/world.rs"]
 #[allow(dead_code, unreachable_pub, reason = "other tests use the rest")]
 mod world;

@@ -246,8 +246,8 @@ fn check_generated_messages(mut input: Input<'_>) {
 
 fn check_generated_message(input: &mut Input<'_>) {
     match input.below(8) {
-        0..=2 => assert_round_trip(&words::request(input), encode_request, decode_request),
-        3..=4 => assert_round_trip(&words::response(input), encode_response, decode_response),
+        0..=2 => assert_round_trip(&client_messages::request(input), encode_request, decode_request),
+        3..=4 => assert_round_trip(&client_messages::response(input), encode_response, decode_response),
         5 => {
             let (protocol_min, protocol_max) = (input.number() as u32, input.number() as u32);
             let hello = ClientHello { protocol_min, protocol_max };

@@ -10,7 +10,7 @@ use raftmap_storage::table::{
     Access, BlockCache, Cursor, Direction, Part, Record, Table, TableDir, TableName, Tombstones, Writer,
 };
 
-use crate::story::StateHistory;
+use crate::history::StateHistory;
 use crate::world::{LogStep, World, dir, open_and_read};
 
 /// Each key's version, and its value unless it was removed.

@@ -1,7 +1,7 @@
 //! One violation injected into a correct history, and the checkers that must find it. Each is injected into dozens of histories;
 //! every message has the seed.
 
-use super::deeds::{TextOperation, TextRequest, TextResponse, history};
+use super::operations::{TextOperation, TextRequest, TextResponse, history};
 use super::world::{HistoryRng, HistoryShape, SHAPE, run};
 use crate::check::{Checks, check};
 

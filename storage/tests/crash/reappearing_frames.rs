@@ -6,8 +6,8 @@ use raftmap_storage::model::{Effect, Fault, ModelFs, Op};
 use raftmap_storage::types::{Batch, Entry, FRAME_HEADER, HardState, Position, Term};
 use raftmap_storage::{OpenError, Options, Recovered, Wal, open};
 
+use crate::history::{Item, State};
 use crate::sample;
-use crate::story::{Item, State};
 use crate::world::{dir, identity, read_state};
 
 const PAGE: u64 = 4096;

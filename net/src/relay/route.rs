@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use super::way::{Counts, OneWayLink, Weather};
+use super::link::{Counts, OneWayLink, Weather};
 
 /// Both directions between sources and the target.
 #[derive(Clone, Debug)]
