@@ -9,9 +9,9 @@ use quinn::{Endpoint, ServerConfig};
 
 use crate::identity::Identity;
 use crate::limits::Limits;
+use crate::quic;
 use crate::socket::NoSocket;
 use crate::supervise::{SupervisedRuntime, Tasks};
-use crate::tls;
 
 /// How long to wait for an address that a stopping transport of this process may still hold.
 const BIND_TIMEOUT: Duration = Duration::from_millis(1000);
@@ -28,7 +28,7 @@ pub(crate) struct BoundSocket {
 
 impl BoundSocket {
     fn new(addr: SocketAddr, buffer: usize) -> io::Result<Self> {
-        tls::bind(addr, buffer).map(|(socket, short)| Self { socket, short })
+        quic::bind(addr, buffer).map(|(socket, short)| Self { socket, short })
     }
 
     /// Binds, blocking the thread for up to a second while the address is in use.
@@ -102,7 +102,7 @@ pub(crate) fn open(
     }
     let _context = tasks.handle().enter();
     Endpoint::new(
-        tls::endpoint_config(identity),
+        quic::endpoint_config(identity),
         server,
         bound.socket,
         Arc::new(SupervisedRuntime(tasks.clone())),
@@ -112,5 +112,5 @@ pub(crate) fn open(
 /// Opens an endpoint that has no socket, and so never has a connection.
 pub(crate) fn open_offline(identity: &Identity, tasks: &Tasks) -> io::Result<Endpoint> {
     let (_context, runtime) = (tasks.handle().enter(), Arc::new(SupervisedRuntime(tasks.clone())));
-    Endpoint::new_with_abstract_socket(tls::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
+    Endpoint::new_with_abstract_socket(quic::endpoint_config(identity), None, Arc::new(NoSocket), runtime)
 }

@@ -29,6 +29,7 @@ pub mod identity;
 mod limits;
 mod peers;
 mod queue;
+mod quic;
 pub mod relay;
 mod server;
 mod socket;

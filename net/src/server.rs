@@ -12,11 +12,11 @@ use crate::frame::{Frame, HEADER_LEN, HELLO, REPLY, REQUEST};
 use crate::identity::Certified;
 use crate::peers::Shared;
 use crate::queue::{Bounds, Rejected, SendQueue};
+use crate::quic;
 use crate::stats::Counters;
 use crate::stream::{
     self, CloseCode, Credit, FrameReader, MinimumRate, StreamError, write_frame, write_queue,
 };
-use crate::tls;
 use crate::window::ReceiveWindow;
 
 /// Size limit in bytes of a client's hello and of the response to it.
@@ -205,13 +205,13 @@ async fn read(
     let mut window =
         ReceiveWindow::new(Instant::now(), shared.windows_share.clone(), shared.requests_credit.clone());
     loop {
-        let widen = |length| tls::widen_for_request(connection, window.size(), window.grant_for(length));
+        let widen = |length| quic::widen_for_request(connection, window.size(), window.grant_for(length));
         match frames.next_with_min_rate(min_rate, &shared.large_requests, widen).await {
             Ok(Frame { payload, .. }) => {
                 if let Some(size) =
                     window.read(HEADER_LEN + payload.len(), || (Instant::now(), connection.rtt()))
                 {
-                    tls::set_window(connection, size);
+                    quic::set_window(connection, size);
                 }
                 let credit = Credit::take(&room, Some(&shared.requests_credit), payload.len()).await;
                 session.request(payload, credit);

@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
 use crate::limits::Limits;
+use crate::quic::{INITIAL_RECEIVE_WINDOW, STREAM_WINDOW};
 use crate::stream::Credit;
-use crate::tls::{INITIAL_RECEIVE_WINDOW, STREAM_WINDOW};
 
 const WINDOW_MIN: usize = INITIAL_RECEIVE_WINDOW as usize;
 const WINDOW_MAX: usize = STREAM_WINDOW as usize;

@@ -47,9 +47,12 @@
 // | `lineage_tests` | sources of several clusters, sound and damaged              |
 // | `table_tests`   | sources that are larger than memory                         |
 // | `recovered`     | the newest snapshot and the log after it, put together      |
+// | `create`        | the data directory of the new cluster                       |
 // | `target`        | whether the new data directory may be created               |
 // | `export`        | all pairs that were found                                   |
 // | `past_damage`   | those that are certain beside damaged blocks of tables      |
+mod create;
+mod error;
 mod evidence;
 mod export;
 mod in_file;
@@ -61,39 +64,25 @@ mod source;
 mod target;
 mod unnamed;
 
-use std::io;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use raftmap_storage::DAMAGED;
 use raftmap_storage::fs::Fs;
 use raftmap_storage::names::is_of_node;
-use raftmap_storage::os::{OsFs, anchored};
-use raftmap_storage::snapshot::SnapshotError;
-use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
-use raftmap_storage::{DAMAGED, Identity, OpenError, Options, StoreError};
+use raftmap_storage::os::OsFs;
 
+pub use self::error::RestoreError;
 #[doc(hidden)]
 pub use self::export::{Exported, look_past_damage};
 use self::recovered::RecoveredState;
 use self::snapshot::ReadOptions;
 use crate::config::NodeConfig;
-use crate::kv::{self, Page, Scan};
-use crate::node::io::state_files::StateFiles;
-use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
-use crate::node::membership::lineage::Lineage;
-use crate::node::snapshot::jobs;
-use crate::node::start::open;
-use crate::node::{NodeOptions, OptionsError, StartError};
-use crate::progress::{Progress, Reporter, Step};
-use crate::raft::Version;
-use crate::raft::entry::CONFIGURATION;
-use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
-use crate::source::{OpenSourceError, SourceError};
-
-/// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
-/// members may have assigned after the end of the sources must never be reused.
-const INDEX_GAP: u64 = 1 << 32;
+use crate::kv::{Page, Scan};
+use crate::node::NodeOptions;
+use crate::progress::{Progress, Reporter};
+use crate::raft::membership::configuration::ClusterUuid;
 
 /// Explicit consent to data loss, required before anything is written: writes acknowledged after the end of the sources, or by
 /// members that are not among the sources, are lost.
@@ -143,114 +132,6 @@ pub struct Restored {
     pub cluster_id: ClusterUuid,
     /// The id of the cluster that the sources belong to, if they show one.
     pub source_cluster_id: Option<ClusterUuid>,
-}
-
-/// Why nothing was restored.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum RestoreError {
-    /// Nothing to restore from.
-    #[error("there is no source to restore from: name a backup, or the data directory of a stopped member")]
-    NoSource,
-    /// A member's data directory cannot be read.
-    #[error("cannot restore from {}", path.display())]
-    Directory {
-        /// The directory.
-        path: PathBuf,
-        /// The cause.
-        source: OpenError,
-    },
-    /// A snapshot or a backup is missing, has a newer format version, or cannot be written.
-    #[error(transparent)]
-    Snapshot(SnapshotError),
-    /// Two sources belong to different clusters.
-    #[error(
-        "{} and {} are from different clusters, or from one cluster before and after a restore: keep both, and use the sources \
-         of only one",
-        one.display(), other.display()
-    )]
-    OtherCluster {
-        /// The first source.
-        one: PathBuf,
-        /// The second source.
-        other: PathBuf,
-    },
-    /// Every snapshot or one of its tables is damaged, and no log goes back to its first entry.
-    #[error(
-        "no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
-    )]
-    NoBeginning,
-    /// An intact entry that this release cannot apply.
-    #[error("entry {index} cannot be executed: {what}")]
-    Entry {
-        /// The entry's index.
-        index: u64,
-        /// The cause.
-        what: String,
-    },
-    /// The new member's settings are invalid, or its disk is full.
-    #[error(transparent)]
-    Node(#[from] StartError),
-    /// The new directory has a log.
-    #[error("{} has a log already: name an empty directory, or one that is not there yet", dir.display())]
-    NotEmpty {
-        /// The directory.
-        dir: PathBuf,
-    },
-    /// The new data directory cannot be created. The restore may be retried.
-    #[error(transparent)]
-    Open(#[from] OpenError),
-    /// A write to the new data directory failed. Retry with another new directory.
-    #[error(transparent)]
-    Store(#[from] StoreError),
-    /// Two sources hold different histories: they differ at one index and term, or the newest log lacks an entry that the
-    /// other source knew to be committed.
-    #[error(
-        "{} and {} hold different histories at entry {index}, so they are from different clusters, or from copies that diverged: \
-         keep both, inspect each separately, and use the sources of only one",
-        one.display(), other.display()
-    )]
-    #[non_exhaustive]
-    Diverged {
-        /// The first source.
-        one: PathBuf,
-        /// The second source.
-        other: PathBuf,
-        /// An index at which they differ.
-        index: u64,
-    },
-    /// A source without a cluster id would decide the result, and nothing shows that it belongs to the cluster of the others.
-    #[error(
-        "{} shows no cluster id and goes beyond what the other sources restore, and nothing shows that it belongs to the \
-         cluster of {}: keep both, inspect each separately, and use the sources of only one",
-        path.display(), other.display()
-    )]
-    #[non_exhaustive]
-    Unidentified {
-        /// The source without an id.
-        path: PathBuf,
-        /// The newest of the other sources.
-        other: PathBuf,
-    },
-    /// A source is neither a backup nor a data directory, or cannot be opened, received or decompressed.
-    #[error(transparent)]
-    Source(SourceError),
-    /// A source is the snapshot file of a map that is larger than memory, without its directory.
-    #[error("cannot restore from {}: {}", path.display(), kv::RestoreError::NeedsTables)]
-    #[non_exhaustive]
-    NeedsTables {
-        /// The file.
-        path: PathBuf,
-    },
-}
-
-impl From<OpenSourceError> for RestoreError {
-    fn from(error: OpenSourceError) -> Self {
-        match error {
-            OpenSourceError::Source(error) => Self::Source(error),
-            OpenSourceError::Backup(error) => Self::Snapshot(error),
-        }
-    }
 }
 
 /// Reads `sources`: backups and the data directories of stopped members, including damaged ones. An entry that is damaged in one
@@ -357,7 +238,7 @@ impl<F: Fs> Found<F> {
         options: &NodeOptions,
         _consent: AcceptLostWrites,
     ) -> Result<Restored, RestoreError> {
-        self.create(&options.config, address(options)?)
+        self.create(&options.config, create::address(options)?)
     }
 
     /// Creates the data directory of a private map, which [`Node::open`](crate::Node::open) and
@@ -391,114 +272,6 @@ impl<F: Fs> Found<F> {
         let config = NodeConfig::new(1, dir.as_ref(), (Ipv4Addr::LOCALHOST, 0).into());
         self.create(&config, config.listen.into())
     }
-
-    fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
-        let Self(left, fs) = self;
-        let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
-        let identity = Identity { cluster: left.cluster, node };
-        let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
-        let log = Options::new(config.max_raft_state, payload_max);
-        let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
-        target::check_target_directory(&fs, &left, dir)?;
-        let (mut wal, recovered, _) =
-            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
-                Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
-                opened => opened?,
-            };
-        if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
-            return Err(not_empty());
-        }
-        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
-        let (index, term) = (Index(map.applied().index.0.saturating_add(INDEX_GAP)), term.next());
-        let base = Position { index, term: map.applied().term };
-        map.pass_to(Position { index, term });
-        let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
-        let configuration = first_configuration(&fs, configuration, node, incarnation, dir)?;
-        let (cluster_id, source_cluster_id) =
-            (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
-        let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
-        let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
-        record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
-        let target = jobs::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
-        let (header, writing) =
-            ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
-        let written = match &in_file {
-            Some(file) => {
-                jobs::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
-            }
-            None => jobs::write_chunks(
-                target,
-                header,
-                map.image().into_chunks(),
-                writing(map.pair_records_bytes()),
-            ),
-        };
-        let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
-        let hard_state = Some(HardState { term, vote: None });
-        wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
-        open::settle(&mut wal)?;
-        wal.idle()?;
-        Ok(Restored {
-            era: configuration.era,
-            index: index.0,
-            pairs: map.len() as u64,
-            cluster_id,
-            source_cluster_id,
-        })
-    }
-}
-
-/// Writes `CLUSTER` and `LINEAGE` ahead of the log: a data directory with an empty log may already have those of the old cluster.
-fn record_id<F: Fs>(
-    files: &StateFiles<F>,
-    id: ClusterUuid,
-    lineage: Lineage,
-    dir: &Path,
-) -> Result<(), OpenError> {
-    let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
-    [StateFile::Cluster(record), StateFile::Lineage(lineage)]
-        .iter()
-        .try_for_each(|file| files.store(file))
-        .map_err(|error| {
-            let source = match error {
-                NotStored::NoSpace => io::ErrorKind::StorageFull.into(),
-                NotStored::Failed(why) => io::Error::other(why),
-            };
-            OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
-        })
-}
-
-/// The address at which peers will reach the new member.
-fn address(options: &NodeOptions) -> Result<Address, StartError> {
-    options.validate()?;
-    let address = options.address();
-    let nowhere = |address: &SocketAddr| address.ip().is_unspecified() || address.port() == 0;
-    match address.socket().filter(nowhere) {
-        Some(address) => Err(OptionsError::Unreachable { address }.into()),
-        None => Ok(address),
-    }
-}
-
-/// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
-fn first_configuration(
-    fs: &impl Fs,
-    before: Configuration,
-    node: NodeId,
-    incarnation: Member,
-    dir: &Path,
-) -> Result<Configuration, OpenError> {
-    let failed = |source| OpenError::Io { op: "generate a cluster id for", path: dir.to_path_buf(), source };
-    let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
-    let mut configuration = Configuration {
-        cluster_version: before.cluster_version.max(Version::V2),
-        era: before.era.saturating_add(1),
-        origin,
-        members: [(node, incarnation)].into(),
-        outgoing: [].into(),
-        ..before
-    };
-    configuration.closed.remove(&node);
-    Ok(configuration)
 }
 
 #[cfg(test)]

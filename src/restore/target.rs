@@ -7,8 +7,9 @@ use raftmap_storage::os::{OsFs, anchored, check_writable};
 use raftmap_storage::types::{NodeId, Position};
 use raftmap_storage::{Identity, Kind, OpenError};
 
+use super::create::address;
 use super::recovered::RecoveredState;
-use super::{Found, RestoreError, address, canonical_path};
+use super::{Found, RestoreError, canonical_path};
 use crate::node::{NodeOptions, StartError};
 
 impl Found {

@@ -104,7 +104,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
     ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_storage::types"]),
     ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::compat", "crate::wire", "raftmap_net"]),
     (
-        "src/backup.rs",
+        "src/backup",
         &[
             "crate::admin",
             "crate::backup",

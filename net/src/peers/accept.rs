@@ -11,6 +11,7 @@ use super::Shared;
 use super::greet::{self, GreetError, Remote};
 use super::link::Link;
 use crate::identity::Certified;
+use crate::quic;
 use crate::server;
 use crate::stream::{self, CloseCode, StreamError};
 use crate::supervise::Tasks;
@@ -133,7 +134,7 @@ async fn admit_peer(
     if is_fixed && shared.links.get(node).is_none() {
         return refuse(shared, &connection, &format!("node {node} is not a peer of node {}", shared.node));
     }
-    tls::widen_for_peer(&connection);
+    quic::widen_for_peer(&connection);
     let greeting = greet::as_acceptor(shared, Remote { node, alpn }, connection.clone(), presented);
     match greet::with_timeout(shared.limits.handshake, connection.clone(), greeting).await {
         Ok(established) => {

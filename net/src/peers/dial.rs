@@ -10,6 +10,7 @@ use super::Shared;
 use super::greet::{self, Established, GreetError, Remote};
 use super::link::Link;
 use crate::identity::{OutOfReach, SERVER_NAME};
+use crate::quic;
 use crate::stream::{self, CloseCode};
 use crate::supervise::lock;
 use crate::tls::{self, AdmitError};
@@ -245,7 +246,7 @@ async fn dial(
         stream::close(&connection, CloseCode::Done, "already connected");
         return Err(DialError::Connected);
     }
-    tls::widen_for_peer(&connection);
+    quic::widen_for_peer(&connection);
     let greeting = greet::as_dialler(shared, remote, address, connection.clone(), presented);
     Ok((node, greet::with_timeout(limit, connection, greeting).await?))
 }

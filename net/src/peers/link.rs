@@ -23,9 +23,9 @@ use super::{Class, Event, Rival, Shared, snapshot};
 use crate::frame::{FIRST_USER_KIND, Frame};
 use crate::limits::Limits;
 use crate::queue::{Bounds, SendQueue};
+use crate::quic::STREAM_WINDOW;
 use crate::stream::{self, CloseCode, Credit, FrameReader, StreamError, write_queue};
 use crate::supervise::lock;
-use crate::tls::STREAM_WINDOW;
 
 const URGENT_PRIORITY: i32 = 2;
 const LOG_PRIORITY: i32 = 1;

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use crate::tls::STREAM_WINDOW;
+use crate::quic::STREAM_WINDOW;
 
 /// Bytes written to a stream between two pauses: few enough not to delay other traffic, enough to be efficient.
 pub(super) const WRITE_BYTES: usize = 64 * 1024;
@@ -115,7 +115,7 @@ mod tests {
     /// busy, and for which more than two chunks are queued. `read` maps the arrival of bytes to the time at which the receiver
     /// reads them.
     fn simulate_minute_with(rate: impl Fn(f64) -> f64, read: impl Fn(f64) -> f64) -> (f64, f64) {
-        let (begun, mut share) = (Instant::now(), SnapshotThrottle::new());
+        let (begun, mut throttle) = (Instant::now(), SnapshotThrottle::new());
         let (mut now, mut free, mut busy, mut queued) = (0.0_f64, 0.0_f64, 0.0, 0.0);
         let mut window = VecDeque::from(vec![0.0; (IN_FLIGHT_BYTES_MAX / CHUNK) as usize]);
         while now < 60.0 {
@@ -125,7 +125,7 @@ mod tests {
             window.push_back(read(free));
             busy += takes;
             queued += if free - now > 2.0 * takes { takes } else { 0.0 };
-            let pause = share.pause_after_sending(begun + Duration::from_secs_f64(now), CHUNK);
+            let pause = throttle.pause_after_sending(begun + Duration::from_secs_f64(now), CHUNK);
             assert!(pause <= PROBE_INTERVAL);
             now += pause.as_secs_f64();
         }
@@ -163,14 +163,14 @@ mod tests {
 
     #[test]
     fn log_traffic_keeps_the_rate_limit_of_a_long_snapshot_for_a_limited_time() {
-        let (mut now, mut share) = (Instant::now(), SnapshotThrottle::new());
+        let (mut now, mut throttle) = (Instant::now(), SnapshotThrottle::new());
         let begun = now;
-        while share.for_log(now).is_none() {
+        while throttle.for_log(now).is_none() {
             // 64 MiB a second, of which a probe measures at least 48.
-            now += share.pause_after_sending(now, CHUNK).max(Duration::from_secs(1) / 1024);
+            now += throttle.pause_after_sending(now, CHUNK).max(Duration::from_secs(1) / 1024);
         }
         assert!(now - begun > 2 * PROBE_INTERVAL);
-        let mut pace = share.for_log(now).unwrap();
+        let mut pace = throttle.for_log(now).unwrap();
         let pause = pace.pause_after_sending(now, 40 << 20).as_secs_f64();
         assert!((0.95..1.05).contains(&pause), "{pause}");
         let seconds_with = |bytes| {

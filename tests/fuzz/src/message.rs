@@ -21,7 +21,7 @@ use raftmap::wire::peer::{self, Announcement, ENTRIES_MAX};
 use raftmap_storage::types::{DiskId, Membership, NodeId, Position, SnapshotId, Term};
 
 use crate::input::Input;
-use crate::{memory, messages, words};
+use crate::{client_messages, memory, messages};
 
 /// Voters that an announcement of 8 KiB has room for: 251 ids take one byte, all others three or more.
 const ANNOUNCED_MAX: usize = 2_885;

@@ -9,15 +9,14 @@ use crate::memory;
 /// Input: the length of the pieces, then the bytes.
 pub(crate) fn resp(data: &[u8]) {
     let Some((piece, bytes)) = data.split_first() else { return };
-    // A typed word of 2 bytes takes a list of its own.
+    // An inline argument of 2 bytes takes a list of its own.
     let whole = memory::within(200 * bytes.len() + memory::SLACK, "commands", || read([bytes]));
     assert_eq!(whole, read(bytes.chunks(usize::from(*piece) + 1)));
-    for words in whole.into_iter().flatten() {
-        let mut again = format!("*{}\r\n", words.len()).into_bytes();
-        words.iter().for_each(|word| {
-            again.extend([format!("${}\r\n", word.len()).as_bytes(), word, b"\r\n"].concat())
-        });
-        assert_eq!(read([&again[..]]), [Ok(words)]);
+    for args in whole.into_iter().flatten() {
+        let mut again = format!("*{}\r\n", args.len()).into_bytes();
+        args.iter()
+            .for_each(|arg| again.extend([format!("${}\r\n", arg.len()).as_bytes(), arg, b"\r\n"].concat()));
+        assert_eq!(read([&again[..]]), [Ok(args)]);
     }
 }
 

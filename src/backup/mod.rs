@@ -1,0 +1,270 @@
+//! Backups: a copy of the whole map in one file, taken while the map is in use. [`Clerk::backup`] and [`create`] write one, and
+//! [`restore`](crate::restore) turns it into a data directory.
+//!
+//! The file has the members' snapshot format, with a checksum for each chunk and one for the whole.
+//!
+//! The snapshot comes from one member over one connection, and only from a member of the cluster whose leader confirmed the read
+//! index: a list of servers may name nodes of two clusters, for instance after a restore.
+
+mod image;
+mod partial;
+mod read;
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::pin::Pin;
+use std::time::Duration;
+
+use raftmap_storage::Kind;
+use raftmap_storage::os::OsFs;
+use raftmap_storage::snapshot::{SnapshotError, Writer, file_name};
+
+use self::image::{
+    HeldImage, hold_in_cluster, hold_in_process, hold_remotely, request_with_retries, unexpected_response,
+};
+use self::partial::PartialBackup;
+#[doc(hidden)]
+pub use self::read::Checked;
+pub use self::read::{Contents, check, check_with_progress};
+use crate::clerk::error::Error;
+use crate::clerk::{Clerk, ConnectOptions};
+use crate::kv::RestoreError;
+use crate::progress::Reporter;
+pub use crate::progress::{Progress, Step};
+use crate::raft::membership::configuration::ClusterUuid;
+use crate::source::{OpenSourceError, SourceError};
+use crate::wire::client::{Answer, Ask};
+
+/// A summary of a backup.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Backup {
+    /// The backup reflects the log up to this index, and nothing later.
+    pub index: u64,
+    /// The number of pairs.
+    pub pairs: u64,
+    /// The file's size in bytes.
+    pub bytes: u64,
+    /// The cluster id in the file. A backup taken at cluster version 1 has none.
+    pub cluster_id: Option<ClusterUuid>,
+}
+
+/// Why a backup could not be created or read.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The servers did not deliver the backup. Nothing was written under the file's name.
+    #[error("cannot read the map for a backup")]
+    Cluster(#[from] Error),
+    /// The file is a backup, and fails a checksum or is cut short.
+    #[error(transparent)]
+    Damaged(SnapshotError),
+    /// The file is missing, has a later format, or cannot be read or written.
+    #[error(transparent)]
+    Disk(SnapshotError),
+    /// The file is intact but holds no valid map: another version wrote it, the map was corrupt before the backup, or it is the
+    /// snapshot file of a directory with tables.
+    #[error(
+        "{} holds no {}",
+        path.display(), if *source == RestoreError::NeedsTables { "whole map" } else { "map that this version can read" }
+    )]
+    Content {
+        /// The file.
+        path: PathBuf,
+        /// What is wrong.
+        source: RestoreError,
+    },
+    /// The file cannot be created under its name.
+    #[error("cannot write {}", path.display())]
+    Io {
+        /// The file.
+        path: PathBuf,
+        /// The I/O error.
+        source: io::Error,
+    },
+    /// The file is something else than a backup, or cannot be opened, received or decompressed.
+    #[error(transparent)]
+    Source(SourceError),
+}
+
+impl BackupError {
+    /// Whether the file was read, and holds no usable backup. Otherwise it may: it was not read, has a later format, or is known
+    /// to be something else, such as an encrypted file.
+    pub fn is_invalid(&self) -> bool {
+        match self {
+            Self::Damaged(_) | Self::Source(SourceError::Gzip { .. }) => true,
+            Self::Content { source, .. } => !matches!(source, RestoreError::Version { .. }),
+            Self::Source(SourceError::OtherKind { kind, .. }) => {
+                matches!(kind, Kind::AlteredBackup | Kind::Empty | Kind::Text | Kind::Unknown)
+            }
+            Self::Cluster(_) | Self::Disk(_) | Self::Io { .. } | Self::Source(_) => false,
+        }
+    }
+}
+
+impl From<OpenSourceError> for BackupError {
+    fn from(error: OpenSourceError) -> Self {
+        match error {
+            OpenSourceError::Source(error) => Self::Source(error),
+            OpenSourceError::Backup(error) => error.into(),
+        }
+    }
+}
+
+impl From<SnapshotError> for BackupError {
+    fn from(error: SnapshotError) -> Self {
+        match error {
+            SnapshotError::Damaged { .. } | SnapshotError::Unreadable { .. } => Self::Damaged(error),
+            SnapshotError::Missing { .. }
+            | SnapshotError::Unsupported { .. }
+            | SnapshotError::Mismatch { .. }
+            | SnapshotError::TooLarge { .. }
+            | SnapshotError::TooManyMembers { .. }
+            | SnapshotError::Exists { .. }
+            | SnapshotError::NoSpace { .. }
+            | SnapshotError::Io { .. }
+            | SnapshotError::Failed { .. } => Self::Disk(error),
+        }
+    }
+}
+
+/// Writes a backup of the map to `file`. An existing file is replaced only once the new one is complete and synced. The backup
+/// contains every write that was acknowledged before the call. It is read from a follower if `servers` names one. Servers of
+/// another cluster than the first to respond are skipped. `progress` is called with the number of bytes received so far.
+///
+/// Needs the identity of a member, or of a client named `operator` or `operator-…`.
+///
+/// # Errors
+/// See [`BackupError`]. `timeout` applies to each response.
+pub async fn create(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+    file: &Path,
+    progress: impl FnMut(u64),
+) -> Result<Backup, BackupError> {
+    create_from_servers(servers, options, timeout, file, progress, Reporter::default())
+        .await
+        .map(|(backup, _)| backup)
+}
+
+/// As [`create`], and also returns the source cluster's id, which the file lacks at cluster version 1.
+#[doc(hidden)]
+pub async fn create_with_id(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+    file: &Path,
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
+    create_from_servers(servers, options, timeout, file, drop, Reporter::to(progress)).await
+}
+
+async fn create_from_servers(
+    servers: &[SocketAddr],
+    options: &ConnectOptions,
+    timeout: Duration,
+    file: &Path,
+    received: impl FnMut(u64),
+    progress: Reporter,
+) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
+    let output = PartialBackup::begin(file).await?;
+    let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
+    let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
+    let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
+    Ok((download_image(held, output, timeout, received, progress).await?, cluster_id))
+}
+
+impl Clerk {
+    /// Writes a backup of the whole map to `file`, while reads and writes go on. It contains every write that was acknowledged
+    /// before the call, also outside the prefix of [`within`](Self::within). An existing file is replaced only once the new one
+    /// is complete, verified and synced.
+    ///
+    /// A [`Node`](crate::Node) and its clients read that node's own copy, without the network. Any other client reads from a
+    /// member, as [`backup::create`](create) does, and needs the same identity. The deadline applies to each part of the map.
+    ///
+    /// ```
+    /// # #[tokio::main] async fn main() -> raftmap::Result<()> { let temp = tempfile::tempdir()?; let home = temp.path();
+    /// use raftmap::Node;
+    /// use raftmap::restore::{self, AcceptLostWrites};
+    ///
+    /// let map = Node::open(home.join("map")).await?;
+    /// map.put("color", "green").await?;
+    /// assert_eq!(map.backup(home.join("map.backup")).await?.pairs, 1);
+    ///
+    /// restore::look(&[home.join("map.backup")])?.restore_alone(home.join("copy"), AcceptLostWrites)?;
+    /// assert!(Node::open(home.join("copy")).await?.get("color").await?.is_some());
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub async fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
+        self.create_backup_boxed(file.as_ref().into(), Reporter::default()).await
+    }
+
+    /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub async fn backup_with_progress(
+        &self,
+        file: impl AsRef<Path>,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<Backup, BackupError> {
+        self.create_backup_boxed(file.as_ref().into(), Reporter::to(progress)).await
+    }
+
+    /// Boxed, so that it is compiled in this crate.
+    #[inline(never)]
+    fn create_backup_boxed(
+        &self,
+        file: PathBuf,
+        progress: Reporter,
+    ) -> Pin<Box<dyn Future<Output = Result<Backup, BackupError>> + Send + '_>> {
+        Box::pin(async move {
+            self.check_usable()?;
+            let output = PartialBackup::begin(&file).await?;
+            let held = match self.own_node() {
+                Some(node) => hold_in_process(self, node).await?,
+                None => hold_remotely(self).await?,
+            };
+            download_image(held, output, self.deadline(), drop, progress).await
+        })
+    }
+}
+
+/// Writes the image to the file, part by part, and verifies it.
+async fn download_image(
+    HeldImage { mut member, image, header, configuration }: HeldImage,
+    output: PartialBackup,
+    timeout: Duration,
+    mut received: impl FnMut(u64),
+    progress: Reporter,
+) -> Result<Backup, BackupError> {
+    let mut writer = Writer::with_roster(OsFs, &output.folder, header.clone(), &configuration)?;
+    let (mut offset, mut last) = (0, false);
+    while !last {
+        let answer = request_with_retries(&mut member, Ask::Part { image, offset }, timeout).await?;
+        let Answer::Part { bytes, last: is_last } = answer else {
+            return Err(unexpected_response(&answer).into());
+        };
+        (offset, last) = (offset + bytes.len() as u64, is_last);
+        writer = run_blocking_io(move || writer.write(&bytes).map(|()| writer)).await??;
+        received(offset);
+        progress.report(Step::Receiving, offset, None);
+    }
+    drop(member);
+    run_blocking_io(move || writer.publish()).await??;
+    let published = output.folder.join(file_name(header.position));
+    let checked = published.clone();
+    let backup = run_blocking_io(move || Checked::read(&checked, &progress)).await??.backup();
+    output.rename_to_target(&published)?;
+    Ok(backup)
+}
+
+/// Runs blocking disk I/O off the runtime's worker threads.
+async fn run_blocking_io<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Error> {
+    tokio::task::spawn_blocking(work).await.map_err(|_| Error::RuntimeEnded)
+}

@@ -1,0 +1,187 @@
+//! Verifies a backup file, and reads its pairs.
+
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raftmap_storage::snapshot::Reader;
+use raftmap_storage::table::Record;
+
+use super::image::cluster_id_in;
+use super::{Backup, BackupError};
+use crate::kv::{Outline, Page, Restore, RestoreError, Scan, StateMachine};
+use crate::progress::{Progress, Reporter, Step};
+use crate::source;
+
+/// Verifies a whole backup, and returns its summary. It may be gzipped or a pipe, and then passes through an unnamed file in the
+/// directory for temporary files. Its pairs need not fit in memory.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn check(file: &Path) -> Result<Backup, BackupError> {
+    Checked::read(file, &Reporter::default()).map(|checked| checked.backup())
+}
+
+/// As [`check`], and calls `progress` often.
+///
+/// # Errors
+/// See [`BackupError`].
+pub fn check_with_progress(
+    file: &Path,
+    progress: impl Fn(Progress) + Send + Sync + 'static,
+) -> Result<Backup, BackupError> {
+    Checked::open(file, progress).map(|checked| checked.backup())
+}
+
+/// A backup that was verified. Its pairs stay in the file.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Checked {
+    path: PathBuf,
+    reader: Reader,
+    outline: Outline,
+}
+
+impl Checked {
+    /// Reads and checks a backup, as [`check`] does.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn open(
+        file: &Path,
+        progress: impl Fn(Progress) + Send + Sync + 'static,
+    ) -> Result<Self, BackupError> {
+        Self::read(file, &Reporter::to(progress))
+    }
+
+    pub(super) fn read(file: &Path, progress: &Reporter) -> Result<Self, BackupError> {
+        let (reader, mut restore) = (source::open_backup(file, progress)?, Restore::for_tables());
+        let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
+        for chunk in reader.content() {
+            restore.feed(&chunk.inspect(|chunk| has_read(chunk.len()))?).map_err(content_error(file))?;
+        }
+        let outline = restore.finish_without_pairs().map_err(content_error(file))?;
+        let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
+        // The TTLs come after the pairs, so matching them takes a second pass.
+        if checked.outline.ttls() > 0 {
+            let count = |_: Record<'_>, ttl: Option<Duration>| {
+                with_ttl += u64::from(ttl.is_some());
+                Ok::<_, std::convert::Infallible>(())
+            };
+            checked.visit_pairs(progress, count)?.unwrap_or_else(|never| match never {});
+        }
+        checked.outline.check_ttls(with_ttl).map_err(content_error(file)).map(|()| checked)
+    }
+
+    /// The backup's summary.
+    pub fn backup(&self) -> Backup {
+        summarize(&self.reader, self.outline.pairs())
+    }
+
+    /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.
+    ///
+    /// # Errors
+    /// The file can no longer be read. The inner error is that of `visit`.
+    pub fn for_each<E>(
+        &self,
+        visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, BackupError> {
+        self.visit_pairs(&Reporter::default(), visit)
+    }
+
+    fn visit_pairs<E>(
+        &self,
+        progress: &Reporter,
+        mut visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
+    ) -> Result<Result<(), E>, BackupError> {
+        let mut has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
+        let (mut restore, mut visited) = (Restore::for_tables(), Ok(()));
+        let mut chunks = self.reader.content();
+        while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
+            let pass = |pair: Record<'_>| {
+                if visited.is_ok() {
+                    visited = visit(pair, self.outline.ttl(pair.key));
+                }
+            };
+            let chunk = chunk.inspect(|chunk| has_read(chunk.len()))?;
+            restore.feed_passing(&chunk, pass).map_err(content_error(&self.path))?;
+        }
+        Ok(visited)
+    }
+}
+
+fn content_error(file: &Path) -> impl Fn(RestoreError) -> BackupError {
+    |source| BackupError::Content { path: file.to_path_buf(), source }
+}
+
+fn summarize(reader: &Reader, pairs: u64) -> Backup {
+    let (id, cluster_id) = (reader.id(), cluster_id_in(reader.roster()));
+    Backup { index: id.position.index.0, pairs, bytes: id.length, cluster_id }
+}
+
+/// A backup's pairs, loaded into memory. [`restore::look`](crate::restore::look) also reads a backup that does not fit.
+#[derive(Debug)]
+pub struct Contents {
+    backup: Backup,
+    map: StateMachine,
+}
+
+impl Contents {
+    /// Reads and checks a backup, as [`check`] does.
+    ///
+    /// # Errors
+    /// See [`BackupError`].
+    pub fn open(file: &Path) -> Result<Self, BackupError> {
+        let reader = source::open_backup(file, &Reporter::default())?;
+        let mut restore = Restore::new();
+        for chunk in reader.content() {
+            restore.feed(&chunk?).map_err(content_error(file))?;
+        }
+        let map = restore.finish().map_err(content_error(file))?;
+        Ok(Self { backup: summarize(&reader, map.len() as u64), map })
+    }
+
+    /// The backup's summary.
+    pub fn backup(&self) -> Backup {
+        self.backup
+    }
+
+    /// A page of pairs, as [`Clerk::scan`](crate::Clerk::scan) returns it.
+    pub fn scan(&self, scan: &Scan) -> Page {
+        // Only a read of a table can fail, and `Restore::new` builds no map with tables.
+        self.map.scan(scan).unwrap_or_default()
+    }
+
+    /// The key's remaining TTL when the backup was taken. `None`: the key has no TTL, or is absent.
+    pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
+        self.map.ttl(key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use raftmap_storage::os::OsFs;
+    use raftmap_storage::snapshot::{Writer, file_name};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_backup_with_a_ttl_for_an_absent_key_fails_its_check() {
+        let dir = tempfile::tempdir().unwrap();
+        let (map, file) =
+            (crate::Node::open(dir.path().join("map")).await.unwrap(), dir.path().join("backup"));
+        map.put_for("key", "value", Duration::from_secs(3_600)).await.unwrap();
+        map.backup(&file).await.unwrap();
+        let reader = Reader::open_file(&OsFs, &file).unwrap();
+        let mut content: Vec<u8> = reader.content().flat_map(Result::unwrap).collect();
+        // The last record is the TTL, and ends with its key.
+        *content.last_mut().unwrap() ^= 1;
+        let mut writer =
+            Writer::with_roster(OsFs, dir.path(), reader.header().clone(), reader.roster()).unwrap();
+        writer.write(&content).unwrap();
+        let refused = check(&dir.path().join(file_name(writer.publish().unwrap().position))).unwrap_err();
+        assert!(
+            matches!(refused, BackupError::Content { source: RestoreError::Damaged { .. }, .. }),
+            "{refused:?}"
+        );
+    }
+}

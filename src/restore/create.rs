@@ -1,0 +1,138 @@
+//! Writes the recovered state as the data directory of a new cluster with one member.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::Path;
+
+use raftmap_storage::fs::Fs;
+use raftmap_storage::os::anchored;
+use raftmap_storage::types::{Batch, HardState, Index, NodeId, Position, SnapshotMark};
+use raftmap_storage::{Identity, OpenError, Options};
+
+use super::recovered::RecoveredState;
+use super::{Found, RestoreError, Restored, target};
+use crate::config::NodeConfig;
+use crate::node::io::state_files::StateFiles;
+use crate::node::membership::files::{ClusterRecord, NotStored, StateFile};
+use crate::node::membership::lineage::Lineage;
+use crate::node::snapshot::jobs;
+use crate::node::start::open;
+use crate::node::{NodeOptions, OptionsError, StartError};
+use crate::progress::Step;
+use crate::raft::Version;
+use crate::raft::entry::CONFIGURATION;
+use crate::raft::membership::configuration::{Address, ClusterUuid, Configuration, Member, Role};
+
+/// The number of log indexes that the new cluster skips. Versions and session ids are log indexes, and those that the lost
+/// members may have assigned after the end of the sources must never be reused.
+pub(super) const INDEX_GAP: u64 = 1 << 32;
+
+impl<F: Fs> Found<F> {
+    pub(super) fn create(self, config: &NodeConfig, address: Address) -> Result<Restored, RestoreError> {
+        let Self(left, fs) = self;
+        let (dir, node) = (&anchored(&config.dir), NodeId(config.id));
+        let identity = Identity { cluster: left.cluster, node };
+        let payload_max = u32::try_from(open::payload_max(left.map.limits())).unwrap_or(u32::MAX);
+        let log = Options::new(config.max_raft_state, payload_max);
+        let not_empty = || RestoreError::NotEmpty { dir: dir.clone() };
+        target::check_target_directory(&fs, &left, dir)?;
+        let (mut wal, recovered, _) =
+            match raftmap_storage::open_keeping(fs.clone(), dir, identity, log, CONFIGURATION) {
+                Err(OpenError::WrongIdentity { .. } | OpenError::Damaged(_)) => return Err(not_empty()),
+                opened => opened?,
+            };
+        if recovered.last != Position::ZERO || recovered.snapshot.is_some() {
+            return Err(not_empty());
+        }
+        let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
+        let (index, term) = (Index(map.applied().index.0.saturating_add(INDEX_GAP)), term.next());
+        let base = Position { index, term: map.applied().term };
+        map.pass_to(Position { index, term });
+        let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
+        let configuration = first_configuration(&fs, configuration, node, incarnation, dir)?;
+        let (cluster_id, source_cluster_id) =
+            (ClusterUuid::of_origin(&configuration.origin), left.cluster_id);
+        let configuration = Configuration { origin: cluster_id.origin(source_cluster_id), ..configuration };
+        let files = StateFiles::new(fs.clone(), dir, wal.disk_id(), wal.guard());
+        record_id(&files, cluster_id, Lineage::restored(&configuration, base), dir)?;
+        let target = jobs::Target { fs: &fs, dir, cluster: identity.cluster, guard: Some(&wal.guard()) };
+        let (header, writing) =
+            ((map.applied(), &configuration), |bytes| progress.byte_counter(Step::Writing, bytes));
+        let written = match &in_file {
+            Some(file) => {
+                jobs::write_chunks(target, header, file.content(&map), writing(file.content_bytes()))
+            }
+            None => jobs::write_chunks(
+                target,
+                header,
+                map.image().into_chunks(),
+                writing(map.pair_records_bytes()),
+            ),
+        };
+        let snapshot = Some(SnapshotMark { snapshot: written.map_err(RestoreError::Snapshot)?, reset: true });
+        let hard_state = Some(HardState { term, vote: None });
+        wal.push(1, Batch { hard_state, snapshot, ..Batch::default() })?;
+        open::settle(&mut wal)?;
+        wal.idle()?;
+        Ok(Restored {
+            era: configuration.era,
+            index: index.0,
+            pairs: map.len() as u64,
+            cluster_id,
+            source_cluster_id,
+        })
+    }
+}
+
+/// Writes `CLUSTER` and `LINEAGE` ahead of the log: a data directory with an empty log may already have those of the old cluster.
+fn record_id<F: Fs>(
+    files: &StateFiles<F>,
+    id: ClusterUuid,
+    lineage: Lineage,
+    dir: &Path,
+) -> Result<(), OpenError> {
+    let record = ClusterRecord { id: Some(id), ..ClusterRecord::default() };
+    [StateFile::Cluster(record), StateFile::Lineage(lineage)]
+        .iter()
+        .try_for_each(|file| files.store(file))
+        .map_err(|error| {
+            let source = match error {
+                NotStored::NoSpace => io::ErrorKind::StorageFull.into(),
+                NotStored::Failed(why) => io::Error::other(why),
+            };
+            OpenError::Io { op: "record the cluster id in", path: dir.into(), source }
+        })
+}
+
+/// The address at which peers will reach the new member.
+pub(super) fn address(options: &NodeOptions) -> Result<Address, StartError> {
+    options.validate()?;
+    let address = options.address();
+    let nowhere = |address: &SocketAddr| address.ip().is_unspecified() || address.port() == 0;
+    match address.socket().filter(nowhere) {
+        Some(address) => Err(OptionsError::Unreachable { address }.into()),
+        None => Ok(address),
+    }
+}
+
+/// The first configuration of the new cluster: a new cluster id and one member. Closed ids and revoked keys stay.
+fn first_configuration(
+    fs: &impl Fs,
+    before: Configuration,
+    node: NodeId,
+    incarnation: Member,
+    dir: &Path,
+) -> Result<Configuration, OpenError> {
+    let failed = |source| OpenError::Io { op: "generate a cluster id for", path: dir.to_path_buf(), source };
+    let origin = ClusterUuid::from_bytes(fs.entropy().map_err(failed)?).origin(None);
+    let mut configuration = Configuration {
+        cluster_version: before.cluster_version.max(Version::V2),
+        era: before.era.saturating_add(1),
+        origin,
+        members: [(node, incarnation)].into(),
+        outgoing: [].into(),
+        ..before
+    };
+    configuration.closed.remove(&node);
+    Ok(configuration)
+}

@@ -1,0 +1,118 @@
+//! The error of a restore.
+
+use std::path::PathBuf;
+
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::{OpenError, StoreError};
+
+use crate::kv;
+use crate::node::StartError;
+use crate::source::{OpenSourceError, SourceError};
+
+/// Why nothing was restored.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum RestoreError {
+    /// Nothing to restore from.
+    #[error("there is no source to restore from: name a backup, or the data directory of a stopped member")]
+    NoSource,
+    /// A member's data directory cannot be read.
+    #[error("cannot restore from {}", path.display())]
+    Directory {
+        /// The directory.
+        path: PathBuf,
+        /// The cause.
+        source: OpenError,
+    },
+    /// A snapshot or a backup is missing, has a newer format version, or cannot be written.
+    #[error(transparent)]
+    Snapshot(SnapshotError),
+    /// Two sources belong to different clusters.
+    #[error(
+        "{} and {} are from different clusters, or from one cluster before and after a restore: keep both, and use the sources \
+         of only one",
+        one.display(), other.display()
+    )]
+    OtherCluster {
+        /// The first source.
+        one: PathBuf,
+        /// The second source.
+        other: PathBuf,
+    },
+    /// Every snapshot or one of its tables is damaged, and no log goes back to its first entry.
+    #[error(
+        "no source has a whole snapshot, or the log from its first entry on: name a backup, or more members' directories"
+    )]
+    NoBeginning,
+    /// An intact entry that this release cannot apply.
+    #[error("entry {index} cannot be executed: {what}")]
+    Entry {
+        /// The entry's index.
+        index: u64,
+        /// The cause.
+        what: String,
+    },
+    /// The new member's settings are invalid, or its disk is full.
+    #[error(transparent)]
+    Node(#[from] StartError),
+    /// The new directory has a log.
+    #[error("{} has a log already: name an empty directory, or one that is not there yet", dir.display())]
+    NotEmpty {
+        /// The directory.
+        dir: PathBuf,
+    },
+    /// The new data directory cannot be created. The restore may be retried.
+    #[error(transparent)]
+    Open(#[from] OpenError),
+    /// A write to the new data directory failed. Retry with another new directory.
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    /// Two sources hold different histories: they differ at one index and term, or the newest log lacks an entry that the
+    /// other source knew to be committed.
+    #[error(
+        "{} and {} hold different histories at entry {index}, so they are from different clusters, or from copies that diverged: \
+         keep both, inspect each separately, and use the sources of only one",
+        one.display(), other.display()
+    )]
+    #[non_exhaustive]
+    Diverged {
+        /// The first source.
+        one: PathBuf,
+        /// The second source.
+        other: PathBuf,
+        /// An index at which they differ.
+        index: u64,
+    },
+    /// A source without a cluster id would decide the result, and nothing shows that it belongs to the cluster of the others.
+    #[error(
+        "{} shows no cluster id and goes beyond what the other sources restore, and nothing shows that it belongs to the \
+         cluster of {}: keep both, inspect each separately, and use the sources of only one",
+        path.display(), other.display()
+    )]
+    #[non_exhaustive]
+    Unidentified {
+        /// The source without an id.
+        path: PathBuf,
+        /// The newest of the other sources.
+        other: PathBuf,
+    },
+    /// A source is neither a backup nor a data directory, or cannot be opened, received or decompressed.
+    #[error(transparent)]
+    Source(SourceError),
+    /// A source is the snapshot file of a map that is larger than memory, without its directory.
+    #[error("cannot restore from {}: {}", path.display(), kv::RestoreError::NeedsTables)]
+    #[non_exhaustive]
+    NeedsTables {
+        /// The file.
+        path: PathBuf,
+    },
+}
+
+impl From<OpenSourceError> for RestoreError {
+    fn from(error: OpenSourceError) -> Self {
+        match error {
+            OpenSourceError::Source(error) => Self::Source(error),
+            OpenSourceError::Backup(error) => Self::Snapshot(error),
+        }
+    }
+}
