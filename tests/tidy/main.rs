@@ -178,6 +178,11 @@ fn text_files_are_within_the_line_limit_and_have_no_leftover_markers() {
     none(files().iter().flat_map(|(path, content)| rules::text(path, content)).collect());
 }
 
+#[test]
+fn no_folder_of_src_has_more_than_twenty_files() {
+    none(rules::crowded_folders(&Vec::from_iter(files().into_iter().map(|(path, _)| path))));
+}
+
 /// `tests/reintroduced` puts known bugs into a copy of the sources. Who changes a line that one of them needs
 /// hears of it here.
 #[test]

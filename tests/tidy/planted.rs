@@ -190,3 +190,14 @@ fn dependency_names_are_parsed_from_a_manifest() {
     assert_eq!(manifest("Cargo.toml", "x = { package = \"bincode\" }").len(), 1);
     assert_eq!(manifest("Cargo.toml", "[package]\nx = { path = \"x\" }").len(), 0);
 }
+
+#[test]
+fn a_planted_folder_with_twenty_one_files_is_found() {
+    let files =
+        |folder: &str, count| Vec::from_iter((0..count).map(|number| format!("{folder}/{number}.txt")));
+    for folder in ["src", "src/raft/testscripts/reads"] {
+        assert_eq!(crowded_folders(&files(folder, 21)), [format!("{folder}/: 21 files, 20 allowed")]);
+    }
+    let allowed = [files("src", 20), files("src/raft", 20), files("tests", 21)].concat();
+    assert_eq!(crowded_folders(&allowed), Vec::<String>::new());
+}

@@ -1,5 +1,6 @@
 //! The rules: each takes a file and says what is wrong in it. `planted.rs` sees each of them red.
 
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 use super::scan::{self, Path, Token};
@@ -547,6 +548,22 @@ pub(crate) fn text(path: &str, content: &str) -> Vec<String> {
         }
     }
     found
+}
+
+/// The most files directly in one folder of `src/`.
+const FOLDER_FILES_MAX: usize = 20;
+
+/// The folders of `src/` that have too many of these files, whatever their language. Subfolders count by themselves.
+pub(crate) fn crowded_folders(paths: &[String]) -> Vec<String> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for (folder, _) in paths.iter().filter_map(|path| path.rsplit_once('/')) {
+        *counts.entry(folder).or_default() += 1;
+    }
+    counts
+        .into_iter()
+        .filter(|(folder, count)| within(folder, "src") && *count > FOLDER_FILES_MAX)
+        .map(|(folder, count)| format!("{folder}/: {count} files, {FOLDER_FILES_MAX} allowed"))
+        .collect()
 }
 
 /// The names by which code reaches the packages of a manifest.
