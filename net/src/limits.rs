@@ -176,9 +176,8 @@ mod tests {
         let limits = Limits { request_pace: 0, ..Limits::default() };
         let refusal = limits.validate().unwrap_err().to_string();
         assert_eq!(refusal, "limit request_pace = 0 must be above nothing = 0");
-        for (patience, rule) in [(0, "nothing (ms) = 0 must be below"), (86_400, "must be below a day (ms)")]
-        {
-            let limits = Limits { request_patience: Duration::from_secs(patience), ..Limits::default() };
+        for (timeout, rule) in [(0, "nothing (ms) = 0 must be below"), (86_400, "must be below a day (ms)")] {
+            let limits = Limits { request_patience: Duration::from_secs(timeout), ..Limits::default() };
             let refusal = limits.validate().unwrap_err().to_string();
             assert!(refusal.contains(rule), "{refusal}");
         }

@@ -172,8 +172,8 @@ impl ResponseSearch<'_> {
     /// pending operations are indeterminate, so that none could have read the value that it overwrites.
     fn needs_no_reordering(&self, state: State) -> bool {
         match (self.target.operation.call, self.target.operation.reply()) {
-            (Call::Get, Some(Reply::Found { version: told, .. })) => {
-                matches!(state, State::Present { version: Version::Known(version), .. } if version == told)
+            (Call::Get, Some(Reply::Found { version: reported, .. })) => {
+                matches!(state, State::Present { version: Version::Known(version), .. } if version == reported)
             }
             (Call::Put(_), Some(Reply::Stored { version })) => self.alone && version != 0,
             (Call::Get | Call::Put(_) | Call::Append(_) | Call::Compare { .. } | Call::Delete, _) => false,

@@ -55,7 +55,7 @@ pub fn clear_aside<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
 /// Completes an interrupted quarantine, or cleans up after it. The caller holds the directory's lock.
 pub(crate) fn resume_quarantine<F: Fs>(fs: &F, dir: &Path) -> Result<(), OpenError> {
     let (part, damaged) = (dir.join(STAGING_DIR), dir.join(DAMAGED));
-    // Without staged files, the marker is somebody else's file.
+    // Without staged files, the marker is another program's file.
     if list(fs, dir)?.iter().any(|name| name == MARK) && !list_log_files(fs, &part)?.is_empty() {
         remove_all(fs, dir, &list_log_files(fs, dir)?)?;
         remove_log_files(fs, &damaged)?;

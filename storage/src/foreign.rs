@@ -1,6 +1,6 @@
 //! Other programs' files under the names that a data directory needs.
 //!
-//! Until a directory holds a log, such a file is somebody else's, and the log must not be created: it would replace the file, or
+//! Until a directory holds a log, such a file is another program's, and the log must not be created: it would replace the file, or
 //! quarantine it. From then on, a file that fails its checks counts as damaged, unless it is text where the node writes none.
 
 use std::io;

@@ -28,7 +28,7 @@ pub(crate) fn is_leftover(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) ->
 }
 
 /// Only large files are recognized: a purged segment, an unused one, and a snapshot without its end. A whole snapshot or a used
-/// segment may be somebody's copy.
+/// segment may be an operator's copy.
 fn is_of_earlier_release(fs: &impl Fs, dir: &Path, name: &str, disk: DiskId) -> Option<bool> {
     let (random, purged) = name.strip_prefix(PREFIX)?.split_at_checked(6)?;
     let is_purged = segment::parse_file_name(purged).is_some();

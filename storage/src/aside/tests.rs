@@ -51,7 +51,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
     assert_eq!(files(&fs, aside), first);
     assert!(files(&fs, dir).is_empty() && files(&fs, &dir.join(STAGING_DIR)).is_empty());
     let second = damage(&fs);
-    fs.put(&dir.join("notes"), b"somebody's".to_vec());
+    fs.put(&dir.join("notes"), b"foreign".to_vec());
     fs.record_states();
     set_aside(&fs, dir).unwrap();
     let mut outcomes = [0; 2];
@@ -73,7 +73,7 @@ fn a_crash_during_a_quarantine_leaves_the_log_in_place_or_wholly_quarantined() {
                 }
                 Err(error) => panic!("after call {call}: {error}"),
             }
-            assert_eq!(after.peek(&dir.join("notes")).unwrap(), b"somebody's");
+            assert_eq!(after.peek(&dir.join("notes")).unwrap(), b"foreign");
             assert!(files(&after, &dir.join(STAGING_DIR)).is_empty());
         }
     }

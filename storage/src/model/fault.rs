@@ -74,7 +74,7 @@ impl Effect {
                 io::Error::other("input/output error of the model disk")
             }
             Self::SyncLied(_) | Self::SyncStrayed(_) | Self::Misread(_) => {
-                io::Error::other("nobody is told of this")
+                io::Error::other("this effect reports no error")
             }
         }
     }

@@ -138,7 +138,7 @@ impl BaseDir {
 
     pub(super) fn retire(&self, from: &Path) -> io::Result<OsTemp> {
         let file = self.open(from, true)?;
-        // Another name belongs to somebody's copy, which must not change.
+        // Another name belongs to a copy of the directory, which must not change.
         if file.0.metadata()?.nlink() > 1 {
             return Err(io::ErrorKind::Unsupported.into());
         }

@@ -81,7 +81,7 @@ impl OsDir {
             (_, Some(_)) => {}
             (None, None) => BaseDir::CURRENT.create_dir_all(&self.path)?,
             (Some(_), None) => match BaseDir::CURRENT.sync_parent(&self.path) {
-                // Whoever has moved it answers for its name.
+                // A process that has moved the directory must make its new name durable.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 synced => synced?,
             },

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The lock on a directory. The OS releases it when the process exits, however it exits.
 #[derive(Debug)]
 pub struct OsLock {
-    /// Released before the directory, so that whoever gets that finds this one free.
+    /// Released before the directory, so that the next holder of that finds this one free.
     _file: Option<LockedFile>,
     _directory: Option<LockedFile>,
     _listed: HolderRegistration,

@@ -10,7 +10,7 @@
     clippy::panic,
     clippy::unwrap_used,
     clippy::expect_used,
-    reason = "all of this is a test: it says what is wrong by a panic, and nobody depends on it"
+    reason = "all of this is a test: it reports failures by panics, and no product code depends on it"
 )]
 
 mod client_messages;

@@ -509,7 +509,7 @@ fn inject(cluster: &mut Cluster, args: &CommandArgs<'_>) {
         "Heartbeat" => Body::Heartbeat { commit: index("commit"), round: args.number("round") },
         "HeartbeatReply" => Body::HeartbeatReply { round: args.number("round"), stuck: args.has("stuck") },
         "InstallSnapshot" => {
-            cluster.has_lost_data = true; // nobody has ever had what it stands for
+            cluster.has_lost_data = true; // no member ever had these entries
             let position = position_arg("snapshot");
             let content: Vec<Entry> = (1..=position.index.0)
                 .map(|index| Position { index: Index(index), ..position })
