@@ -26,7 +26,7 @@ pub fn text(text: &str) -> Cow<'_, str> {
 
 /// Text that must stay within one line or one cell.
 pub fn inline(text: &str) -> Cow<'_, str> {
-    escape_where(text, acts)
+    escape_where(text, is_display_control)
 }
 
 /// Like [`text`], with `\xHH` for each byte that is not UTF-8.
@@ -71,7 +71,7 @@ mod tests {
     fn escaping_json_for_display_preserves_its_value() {
         let all = serde_json::Value::from(String::from_iter(char::MIN..='\u{10fff}'));
         let shown = bytes(all.to_string().as_bytes());
-        assert!(!shown.contains(acts));
+        assert!(!shown.contains(is_display_control));
         assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), all);
     }
 }

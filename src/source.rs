@@ -101,7 +101,7 @@ pub(crate) fn identify(
         kind @ (None | Some(Kind::Backup | Kind::Snapshot | Kind::DataDirectory | Kind::Directory)) => {
             Ok(IdentifiedSource::InPlace(kind))
         }
-        Some(Kind::SourceStream | Kind::Gzip) => {
+        Some(Kind::Stream | Kind::Gzip) => {
             Ok(IdentifiedSource::Received(receive_stream(path, progress)?.into()))
         }
         Some(kind) => Err(other_kind_error(path, kind, false)),

@@ -326,7 +326,7 @@ impl Inner {
             let queue = queue.clone();
             async move {
                 // The reader task reports the closed connection; here an error only stops the writer.
-                while send.write_all_chunks(&mut queue.gather().await).await.is_ok() {}
+                while send.write_all_chunks(&mut queue.take_coalesced().await).await.is_ok() {}
             }
         };
         let writer = self.tasks.handle().spawn(self.tasks.guard("request writer", writer));

@@ -22,7 +22,7 @@ pub(super) fn split_by_key(history: &History) -> Vec<KeyHistory<'_>> {
         .map(|key| KeyHistory {
             name: String::from_utf8_lossy(history.name(key)).into_owned(),
             operations: Vec::new(),
-            last: history.last(key).and_then(|last| Some((history.operations().get(last.place)?, last))),
+            last: history.last(key).and_then(|last| Some((history.operations().get(last.position)?, last))),
         })
         .collect();
     for operation in history.operations() {

@@ -48,12 +48,12 @@ pub(super) struct Frontier<'a> {
 impl<'a> Frontier<'a> {
     /// A frontier with `state` as its only state.
     pub(super) fn new(state: State, possible_values: Option<&'a PossibleValues>) -> Self {
-        Self { configurations: Self::only(state), possible_values, steps_left: STEPS_MAX }
+        Self { configurations: Self::single_state(state), possible_values, steps_left: STEPS_MAX }
     }
 
     /// Restarts from `state` alone, with no pending operation applied.
     pub(super) fn restart(&mut self, state: State) {
-        self.configurations = Self::only(state);
+        self.configurations = Self::single_state(state);
     }
 
     /// Resets the budget for the next window.

@@ -244,7 +244,7 @@ fn version_of(object: &Map<String, Value>) -> Result<u64, String> {
 
 fn value_of(object: &Map<String, Value>) -> Result<Vec<u8>, String> {
     let text = |name| object.get(name).and_then(Value::as_str);
-    text_or_base64("value", strip_byte_order_mark("value"), strip_byte_order_mark("value_base64"))
+    text_or_base64("value", text("value"), text("value_base64"))
 }
 
 /// The outcome, and the bytes that a get read.

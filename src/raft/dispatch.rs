@@ -75,7 +75,7 @@ impl Raft {
             Body::VoteReply { granted } => match &mut self.role {
                 Role::Candidate(campaign) => {
                     if granted {
-                        self.core.greetings.others.voted(incarnation, term);
+                        self.core.greetings.others.on_vote(incarnation, term);
                     }
                     campaign.on_vote_response(&self.core, from, granted, Next::Lead)
                 }

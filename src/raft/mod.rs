@@ -536,7 +536,7 @@ impl Raft {
             core.delivered = last.position.index;
         }
         let batch = core.disk.take_batch(core.hard_state, &core.log, core.now);
-        core.disk.release(&mut core.ready.messages);
+        core.disk.release_held_messages(&mut core.ready.messages);
         let mut ready = std::mem::take(&mut core.ready);
         (ready.batch, ready.committed) = (batch, committed);
         let soft_state = self.soft_state();

@@ -5,8 +5,10 @@ use std::fs;
 use bytes::Bytes;
 use raftmap_storage::names::{CLUSTER, COMMIT, FENCED};
 use raftmap_storage::snapshot::file_name;
-use raftmap_storage::types::{ClusterId, DiskId, Entry, Term};
-use raftmap_storage::{DumpLine, disk_of};
+use raftmap_storage::types::{
+    Batch, ClusterId, DiskId, Entry, HardState, NodeId, Position, SnapshotMark, Term,
+};
+use raftmap_storage::{DumpLine, Identity, Options, disk_of};
 use tempfile::TempDir;
 
 use super::*;
@@ -15,9 +17,13 @@ use crate::kv::{
     Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
 };
 use crate::node::io::state_files::cluster_id_of;
-use crate::node::membership::{files, id_entry};
+use crate::node::membership::files::{self, ClusterRecord};
+use crate::node::membership::id_entry;
+use crate::node::snapshot::jobs;
+use crate::node::start::open;
 use crate::raft::Version;
 use crate::raft::entry::{self, Bootstrap};
+use crate::raft::membership::configuration::{Configuration, Member, Role};
 use crate::wire::cluster::CommitMark;
 
 const AUTHORITY: ClusterId = ClusterId([7; 16]);

@@ -183,7 +183,7 @@ fn find_history_pieces<F: Fs>(
     base: Position,
     limit: Index,
 ) -> Result<(Index, PieceLimits), Index> {
-    let best = logs.iter().map(|log| log.last(limit)).fold(base, later);
+    let best = logs.iter().map(|log| log.last(limit)).fold(base, more_up_to_date);
     let mut belongs = PieceLimits::new();
     for index in (base.index.0 + 1..=best.index.0).rev().map(Index) {
         let places = || logs.iter().enumerate().filter_map(|(at, log)| Some((at, log.place(index)?)));

@@ -15,7 +15,7 @@ use crate::node::snapshot::jobs;
 use crate::node::stop::chain;
 use crate::raft::entry::{self, Bootstrap, CONFIGURATION, Kind};
 use crate::raft::membership::configuration::{Configuration, ConfigurationError};
-use crate::source::{self, Identified};
+use crate::source::{self, IdentifiedSource};
 
 pub(super) struct OpenedSource<F: Fs> {
     pub(super) path: PathBuf,
@@ -39,8 +39,8 @@ pub(super) struct SnapshotHeader {
 impl<F: Fs> OpenedSource<F> {
     pub(super) fn new(fs: &F, path: &Path, reading: &ReadOptions) -> Result<Self, RestoreError> {
         match source::identify(fs, path, &reading.progress)? {
-            Identified::InPlace(_) => Self::open_in_place(fs, path, reading),
-            Identified::Received(backup) => Self::from_received_backup(path, *backup, reading),
+            IdentifiedSource::InPlace(_) => Self::open_in_place(fs, path, reading),
+            IdentifiedSource::Received(backup) => Self::from_received_backup(path, *backup, reading),
         }
     }
 
@@ -61,14 +61,9 @@ impl<F: Fs> OpenedSource<F> {
         let is_file = fs
             .list(path)
             .is_err_and(|error| matches!(error.kind(), ErrorKind::NotADirectory | ErrorKind::NotFound));
-        let log = (!is_file)
-            .then(|| salvage(fs.clone(), path, CONFIGURATION))
-            .transpose()
-            .map_err(table_read_error)?;
-        let files = log
-            .as_ref()
-            .map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots)
-            .map_err(table_read_error)?;
+        let log = (!is_file).then(|| salvage(fs.clone(), path, CONFIGURATION)).transpose().map_err(unread)?;
+        let files =
+            log.as_ref().map_or_else(|| Ok(vec![path.into()]), Salvaged::snapshots).map_err(unread)?;
         let mut damage = log.as_ref().and_then(Salvaged::damage).map(ToString::to_string);
         let mut snapshot = None;
         let open = |file| {
@@ -107,7 +102,7 @@ impl<F: Fs> OpenedSource<F> {
     /// The last entry that the source has, or had before it was damaged.
     pub(super) fn last(&self) -> Position {
         let log = self.log.as_ref().map_or(Position::ZERO, |log| log.last(Index(u64::MAX)));
-        self.headers.iter().map(|header| header.position).fold(log, later)
+        self.headers.iter().map(|header| header.position).fold(log, more_up_to_date)
     }
 
     /// The highest term that the source has seen.

@@ -3,13 +3,20 @@
 use std::fs;
 
 use raftmap_storage::model::Random;
+use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{BlockCache, TableDir, TableName};
+use raftmap_storage::types::{Batch, NodeId, SnapshotMark};
+use raftmap_storage::{Identity, OpenError, Options};
 
 use super::tests::{CLUSTER, LAST, all, committed_entry, maps, write};
 use super::*;
 use crate::kv::{Limits, StateMachine};
 use crate::node::replica::Input;
+use crate::node::snapshot::jobs;
+use crate::node::start::open;
 use crate::node::tables::jobs::TableEvent;
+use crate::progress::Step;
+use crate::raft::membership::configuration::Configuration;
 
 /// Where the tables end. Each has keys that no later entry writes, but for the first.
 const ENDS: [u64; 3] = [105, 120, 135];

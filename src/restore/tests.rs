@@ -4,15 +4,20 @@ use std::collections::BTreeMap;
 use std::fs;
 
 use raftmap_storage::model::Random;
-use raftmap_storage::types::{ClusterId, Entry, Term};
-use raftmap_storage::{DumpLine, Wal};
+use raftmap_storage::snapshot::SnapshotError;
+use raftmap_storage::types::{Batch, ClusterId, Entry, HardState, NodeId, Position, SnapshotMark, Term};
+use raftmap_storage::{DumpLine, Identity, Options, Wal};
 
+use super::create::INDEX_GAP;
 use super::*;
 use crate::config::NodeConfig;
 use crate::kv::{
     Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, StateMachine, Write,
 };
+use crate::node::snapshot::jobs;
+use crate::node::start::open;
 use crate::raft::entry::{self, Bootstrap};
+use crate::raft::membership::configuration::Configuration;
 
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub(super) const LAST: u64 = 150;

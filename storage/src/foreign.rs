@@ -52,7 +52,7 @@ pub fn foreign_file<F: Fs>(fs: &F, dir: &Path) -> Result<Option<PathBuf>, OpenEr
     let is_quarantine =
         |name| fs.list(&dir.join(name)).is_ok_and(|names| has_node(&names) || has_segment(&names));
     let is_ours = taken.iter().any(|name| is_recognized(fs, &dir.join(name)))
-        || [aside::DAMAGED, aside::PART].into_iter().any(is_quarantine);
+        || [aside::DAMAGED, aside::STAGING_DIR].into_iter().any(is_quarantine);
     let path = dir.join(first);
     match (!is_ours).then(|| fs.open(&path, false)) {
         // A file that could not be looked at may be ours.
@@ -89,7 +89,7 @@ fn has_segment(names: &[String]) -> bool {
 }
 
 fn is_reserved_name(name: &str) -> bool {
-    names::is_of_node(name) || [LOCK, aside::MARK, aside::DAMAGED, aside::PART].contains(&name)
+    names::is_of_node(name) || [LOCK, aside::MARK, aside::DAMAGED, aside::STAGING_DIR].contains(&name)
 }
 
 fn is_recognized<F: Fs>(fs: &F, path: &Path) -> bool {

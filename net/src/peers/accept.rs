@@ -88,8 +88,8 @@ async fn handshake(shared: Arc<Shared>, incoming: Incoming, slot: OwnedSemaphore
         }
     };
     let admitted = tls::admit(&connection, &shared.identity).map_err(|refusal| refusal.to_string());
-    let state = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
-    match admitted.and_then(|admitted| believed().map(|()| admitted)) {
+    let check_trust = || shared.trust.check(&connection).map_err(|distrust| distrust.to_string());
+    match admitted.and_then(|admitted| check_trust().map(|()| admitted)) {
         Ok((alpn @ (Alpn::Peer | Alpn::LegacyPeer), certified)) => {
             admit_peer(&shared, connection, (alpn, &certified), presented).await;
         }

@@ -13,7 +13,7 @@ const HISTORIES: u64 = 4_000;
 struct BruteForce<'a> {
     ops: Vec<&'a TextOperation>,
     /// The versions that appear in requests or responses.
-    response: BTreeSet<u64>,
+    versions: BTreeSet<u64>,
 }
 
 /// Version and value. Without a value the key is absent, and the version is that of its last change.
@@ -21,19 +21,19 @@ type Key = (u64, Option<String>);
 
 impl<'a> BruteForce<'a> {
     fn new(ops: &'a [TextOperation]) -> Self {
-        let mut response = BTreeSet::new();
+        let mut versions = BTreeSet::new();
         for op in ops {
             if let TextRequest::Compare(version, _) = op.request {
-                response.insert(version);
+                versions.insert(version);
             }
             if let TextResponse::Stored(version)
             | TextResponse::Mismatch(version)
             | TextResponse::Found(version, _) = op.response
             {
-                response.insert(version);
+                versions.insert(version);
             }
         }
-        Self { ops: ops.iter().filter(|op| op.response != TextResponse::Refused).collect(), response }
+        Self { ops: ops.iter().filter(|op| op.response != TextResponse::Refused).collect(), versions }
     }
 
     fn has_valid_order(&self, done: &mut BTreeSet<usize>, key: &Key) -> bool {
@@ -89,9 +89,9 @@ impl<'a> BruteForce<'a> {
             // A delete does not report its version.
             (true, Some(None)) => vec![(*version, None)],
             (true, Some(new)) => match op.response {
-                TextResponse::Stored(response) if response > *version => vec![(response, new)],
+                TextResponse::Stored(reported) if reported > *version => vec![(reported, new)],
                 TextResponse::Unknown => {
-                    let higher = self.response.iter().copied().filter(|response| response > version);
+                    let higher = self.versions.iter().copied().filter(|known| known > version);
                     higher.chain([version + 1]).map(|version| (version, new.clone())).collect()
                 }
                 TextResponse::Stored(_)

@@ -106,7 +106,7 @@ fn response_before(ops: &[TextOperation], position: usize) -> Option<TextRespons
 
 #[test]
 fn an_injected_stale_read_is_found_by_all_checkers() {
-    for kind in [is_log as fn(&TextOperation) -> bool, is_register] {
+    for kind in [is_append_only as fn(&TextOperation) -> bool, is_register] {
         check_injection_is_found(SHAPE, ALL, |ops, rng| {
             let write = |op: &TextOperation| kind(op) && op.stored().is_some();
             let pairs = pairs(ops, write, |_, op| !op.is_last && op.found().is_some());

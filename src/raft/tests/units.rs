@@ -18,8 +18,8 @@ use crate::raft::disk::Disk;
 use crate::raft::entry::VOTERS_MAX;
 use crate::raft::log::{Limits, Log};
 use crate::raft::membership::configuration::Configuration;
-use crate::raft::role::progress::{Progress, Rejection, Sending};
-use crate::raft::role::read_index::Reads;
+use crate::raft::role::progress::{Progress, Rejection, ReplicationMode};
+use crate::raft::role::read_index::PendingReads;
 use crate::raft::{
     Append, AppendOutcome, BatchNumber, Body, Config, EvictedEntries, Incarnation, Message, Outbound, Raft,
     ReadError, ReadId, entry,
@@ -65,7 +65,7 @@ fn indexes(entries: &[Entry]) -> Vec<u64> {
 
 #[test]
 fn reads_share_rounds_and_are_confirmed_once() {
-    let mut reads = Reads::default();
+    let mut reads = PendingReads::default();
     assert!(!reads.begin(Index(1)), "no read is waiting");
     reads.add(ReadId(1));
     reads.add(ReadId(2));
@@ -116,7 +116,7 @@ fn inconsistent_restored_state_is_refused_at_startup() {
     let start = |restored| Raft::new(config(NodeId(1)), restored);
     let refused = |restored| match start(restored) {
         Ok(_) => panic!("started"),
-        Err(ConfigError::Restored { at, content }) => (at.index.0, content),
+        Err(ConfigError::Restored { at, what }) => (at.index.0, what),
         Err(other) => panic!("{other}"),
     };
     assert!(start(restored(&[1, 2, 2], 2)).is_ok());
@@ -330,13 +330,13 @@ fn an_append_with_an_oversized_entry_is_dropped() {
 fn the_acknowledgement_of_a_sent_snapshot_is_awaited_until_a_timeout() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     assert!(!peer.awaits_snapshot(0, 50));
-    peer.snapshot_asked(Index(0));
+    peer.on_snapshot_requested(Index(0));
     assert!(peer.awaits_snapshot(1_000, 50), "the host will report the result");
-    peer.snapshot_reported(Ok(Index(5)), 100);
+    peer.on_snapshot_result(Ok(Index(5)), 100);
     assert!(peer.awaits_snapshot(150, 50));
     assert!(!peer.awaits_snapshot(151, 50));
-    peer.snapshot_asked(Index(0));
-    peer.snapshot_reported(Err(()), 200);
+    peer.on_snapshot_requested(Index(0));
+    peer.on_snapshot_result(Err(()), 200);
     assert!(!peer.awaits_snapshot(200, 50));
 }
 
@@ -346,14 +346,14 @@ fn repeated_snapshot_failures_double_the_backoff_up_to_a_cap() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
     peer.recent_active = true;
     let fail = |peer: &mut Progress| {
-        peer.snapshot_asked(Index(0));
-        peer.snapshot_reported(Err(()), 0);
-        (1..).find(|ticks| peer.wants_snapshot_again(*ticks, 10))
+        peer.on_snapshot_requested(Index(0));
+        peer.on_snapshot_result(Err(()), 0);
+        (1..).find(|ticks| peer.should_retry_snapshot(*ticks, 10))
     };
     let rests: Vec<_> = (0..6).map_while(|_| fail(&mut peer)).collect();
     assert_eq!(rests, [10, 20, 40, 80, 80, 80]);
-    peer.snapshot_asked(Index(0));
-    peer.snapshot_reported(Ok(Index(5)), 0);
+    peer.on_snapshot_requested(Index(0));
+    peer.on_snapshot_result(Ok(Index(5)), 0);
     assert_eq!(fail(&mut peer), Some(10));
 }
 
@@ -361,13 +361,13 @@ fn repeated_snapshot_failures_double_the_backoff_up_to_a_cap() {
 #[test]
 fn entries_after_a_snapshot_are_retained_while_an_empty_member_receives_it() {
     let mut peer = Progress::new(Index(9), limits(8, 1_000), 0);
-    peer.snapshot_asked(Index(5));
-    (0..2).for_each(|_| peer.looked_at()); // a new follower counts as heard
+    peer.on_snapshot_requested(Index(5));
+    (0..2).for_each(|_| peer.on_quorum_check()); // a new follower counts as heard
     for _ in 0..10 {
-        peer.has_nothing();
-        peer.looked_at();
-        assert_eq!((peer.awaits(), peer.heard_lately()), (Some(Index(6)), false));
+        peer.on_empty_log();
+        peer.on_quorum_check();
+        assert_eq!((peer.first_needed_index(), peer.is_recently_active()), (Some(Index(6)), false));
     }
-    (0..4).for_each(|_| peer.looked_at());
-    assert_eq!(peer.awaits(), None, "the follower has timed out");
+    (0..4).for_each(|_| peer.on_quorum_check());
+    assert_eq!(peer.first_needed_index(), None, "the follower has timed out");
 }

@@ -60,7 +60,7 @@ fn a_greeting_with_an_impossible_value_is_dropped() {
 fn a_restored_log_cannot_end_inside_a_span() {
     let mut restored = restored(&[1, 1], 1);
     restored.log[1].payload_len = 0;
-    let expected = ConfigError::Restored { at: Position::new(2, 1), content: "the entry is empty" };
+    let expected = ConfigError::Restored { at: Position::new(2, 1), what: "the entry is empty" };
     assert_eq!(Raft::new(config(NodeId(1)), restored).err(), Some(expected));
 }
 

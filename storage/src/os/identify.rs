@@ -68,7 +68,7 @@ fn identify_directory(dir: &Path) -> Kind {
     if names.iter().any(|name| crate::names::is_of_node(name)) {
         return Kind::DataDirectory;
     }
-    let is_quarantine = |name: &String| [aside::DAMAGED, aside::PART].contains(&name.as_str());
+    let is_quarantine = |name: &String| [aside::DAMAGED, aside::STAGING_DIR].contains(&name.as_str());
     let below = names.into_iter().filter(|name| !is_quarantine(name) && has_log(&dir.join(name)));
     let below: Vec<String> = below.take(NAMES_MAX).collect();
     if !below.is_empty() {

@@ -11,7 +11,7 @@ use super::name::TableName;
 use super::read::Table;
 use super::{Part, Record};
 use crate::fs::{File, Fs, write_all_at};
-use crate::snapshot::{MAKE, SnapshotError};
+use crate::snapshot::{CREATE_TEMP, SnapshotError};
 
 const KEY_BYTES_MAX: usize = 64 << 10;
 const VALUE_BYTES_MAX: usize = 1 << 20;
@@ -60,7 +60,7 @@ struct PartBuilder {
 impl<F: Fs> Writer<F> {
     pub(super) fn create(dir: TableDir<F>, name: TableName, horizon: u64) -> Result<Self, SnapshotError> {
         let path = dir.path_of(name);
-        let temp = dir.fs.temp(&dir.path).map_err(|error| SnapshotError::io(MAKE, &path, error))?;
+        let temp = dir.fs.temp(&dir.path).map_err(|error| SnapshotError::io(CREATE_TEMP, &path, error))?;
         let (block_bytes, disk_use) = (dir.block_bytes, dir.disk_use());
         let output =
             Output { temp, path, block_bytes, buffer: MAGIC.into(), written: 0, synced: 0, disk_use };

@@ -98,7 +98,7 @@ impl Explorer {
             let found = open_and_read(&world.fs.cut(cut)).map(|(_, found)| found);
             let found =
                 found.unwrap_or_else(|error| panic!("{} after call {}: {error}", self.name, moment.call));
-            place(&world.history.states, world.history.acked, &found)
+            find_state(&world.history.states, world.history.acked, &found)
                 .unwrap_or_else(|error| panic!("{error}"));
         }
     }

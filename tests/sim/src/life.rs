@@ -161,7 +161,7 @@ impl World {
         self.after(time, Event::Start(at));
     }
 
-    /// Crashes the disk as it was after a random call since `keep_photos`.
+    /// Crashes the disk as it was after a random call since `record_states`.
     fn leave_photo(&mut self, at: usize, disk: &ModelFs, crash: Crash) {
         let photos = disk.take_recorded_states();
         let (call, photo) = &photos[self.disks.place(photos.len())];

@@ -37,7 +37,7 @@ pub(super) fn table(rows: &[Row]) -> String {
             Err(_) => {
                 let state = if row.is_refused { "other cluster" } else { "unreachable" };
                 let id = row.expected(members).map_or("?".into(), |id| id.to_string());
-                let silence = row.silent_s(members).filter(|_| !row.is_refused);
+                let silence = row.seconds_since_heard(members).filter(|_| !row.is_refused);
                 let silence = silence.map(|seconds| format!(" for {seconds} s")).unwrap_or_default();
                 vec![id, row.address.to_string(), format!("{state}{silence}")]
             }
@@ -88,8 +88,9 @@ pub(super) fn version_1_reason(rows: &[Row]) -> String {
 fn node_cells(row: &Row, node: &NodeStatus, leader: Option<&NodeStatus>, members: &Members) -> Vec<String> {
     let seat = seat(row, node, members).filter(|seat| *seat != "voter");
     let full = node.no_space.then_some("disk full");
-    let filled =
-        row.filled().map(|(here, of)| format!("{} of {}", size::format_bytes(here), size::format_bytes(of)));
+    let filled = row
+        .install_progress()
+        .map(|(here, of)| format!("{} of {}", size::format_bytes(here), size::format_bytes(of)));
     let role = if node.role == "pre-candidate" { "seeks a leader" } else { &node.role };
     let no_lead = (row.no_lead() == Some(true)).then_some("--no-lead");
     let sync_time = |micros| if node.syncs > 0 { format!("{micros}us") } else { "-".into() };

@@ -431,10 +431,8 @@ impl Cluster {
                 let is_named = |lost: &Incarnation| {
                     lost.id == incarnation.id && [lost.disk, ANY_DISK].contains(&incarnation.disk)
                 };
-                let was_on = self
-                    .lost
-                    .iter()
-                    .any(|(lost, disk)| is_in_configuration(lost) && disk.holds(entry.position));
+                let was_on =
+                    self.lost.iter().any(|(lost, disk)| is_named(lost) && disk.holds(entry.position));
                 was_on || self.is_on_disk(incarnation, entry.position)
             };
             let by_its_own = raft

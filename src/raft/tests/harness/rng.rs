@@ -1,7 +1,7 @@
 //! The tests' seeded random numbers, independent of the cores' timers.
 
 /// A linear congruential generator; its low bits are poor and are not used.
-pub(in crate::raft::tests) struct TestRng(pub(super) u64);
+pub(in crate::raft::tests) struct TestRng(pub(in crate::raft::tests) u64);
 
 impl TestRng {
     /// One of `0..bound`.

@@ -63,7 +63,7 @@ fn the_recorded_slowest_sync_is_capped() {
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     disk.take_batch(HardState::default(), &log(&[1], 1000), 0).unwrap();
     disk.record_sync_duration(6_000, 67);
-    assert_eq!(disk.slowest(), 67);
+    assert_eq!(disk.slowest_sync_ticks(), 67);
 }
 
 /// A hung disk must not make messages pile up without limit.
@@ -71,19 +71,19 @@ fn the_recorded_slowest_sync_is_capped() {
 fn a_bounded_number_of_messages_is_held_until_the_newest_batch_is_durable() {
     let mut disk = Disk::new(Term(1), Index(0), Index(0));
     let mut leaving = Vec::new();
-    let mut say = |disk: &mut Disk, count| {
+    let mut hold_and_release = |disk: &mut Disk, count| {
         let body = Body::VoteReply { granted: false };
         let message = Outbound { to: NodeId(2), message: Message { term: Term(1), body } };
         (0..count).for_each(|_| disk.hold_back(message.clone()));
         disk.release_held_messages(&mut leaving);
         std::mem::take(&mut leaving).len()
     };
-    assert_eq!(trace_line(&mut disk, 1), 1, "no batch is in flight");
+    assert_eq!(hold_and_release(&mut disk, 1), 1, "no batch is in flight");
     let (first, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
-    assert_eq!(trace_line(&mut disk, 2), 0);
+    assert_eq!(hold_and_release(&mut disk, 2), 0);
     disk.force_batch();
     let (second, _) = disk.take_batch(IN_TERM_1, &log(&[1], 1000), 0).unwrap();
-    assert_eq!(trace_line(&mut disk, 5_000), 0);
+    assert_eq!(hold_and_release(&mut disk, 5_000), 0);
     disk.check_invariants(&log(&[1], 1000), Term(1));
     disk.synced(first, &mut leaving);
     assert_eq!(std::mem::take(&mut leaving).len(), 2);

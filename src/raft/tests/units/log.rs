@@ -15,7 +15,7 @@ fn the_log_finds_the_term_of_an_index_and_the_bounds_of_a_term() {
     check(4, 3, 4);
     check(5, 5, 5);
     assert_eq!(log.term_at(Index(6)), None);
-    let check = |term, last| assert_eq!(log.last_not_above(Term(term)), Index(last), "term {term}");
+    let check = |term, last| assert_eq!(log.last_index_up_to_term(Term(term)), Index(last), "term {term}");
     check(0, 0);
     check(1, 2);
     check(3, 2);

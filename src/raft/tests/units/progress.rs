@@ -5,8 +5,8 @@ use super::*;
 fn replicating(matched: u64) -> Progress {
     let mut progress = Progress::new(Index(matched), limits(2, 100), 0);
     progress.sent(Index(matched), 0, Index(0));
-    assert!(progress.accepted(Index(matched), false, Index(0), Index(0)));
-    assert_eq!(progress.sending(), Sending::Replicate);
+    assert!(progress.on_accepted(Index(matched), false, Index(0), Index(0)));
+    assert_eq!(progress.sending(), ReplicationMode::Replicate);
     progress
 }
 
@@ -18,21 +18,21 @@ fn appends_in_flight_are_limited_by_count_and_bytes() {
     assert!(progress.may_send(last));
     progress.sent(Index(7), 10, Index(0));
     assert!(!progress.may_send(last), "two appends are in flight");
-    assert!(progress.accepted(Index(6), false, Index(0), Index(0)));
+    assert!(progress.on_accepted(Index(6), false, Index(0), Index(0)));
     assert!(progress.may_send(last));
     progress.sent(Index(8), 100, Index(0));
-    assert!(progress.accepted(Index(7), false, Index(0), Index(0)));
+    assert!(progress.on_accepted(Index(7), false, Index(0), Index(0)));
     assert!(!progress.may_send(last), "a hundred bytes are in flight");
-    assert!(progress.accepted(Index(8), false, Index(0), Index(0)));
+    assert!(progress.on_accepted(Index(8), false, Index(0), Index(0)));
     assert!(!progress.may_send(Index(8)), "nothing is left to send");
 }
 
 #[test]
 fn an_acknowledgement_beyond_the_sent_entries_is_ignored() {
     let mut progress = replicating(5);
-    assert!(!progress.accepted(Index(6), false, Index(0), Index(0)));
+    assert!(!progress.on_accepted(Index(6), false, Index(0), Index(0)));
     assert_eq!(progress.matched(), Index(5));
-    assert!(progress.accepted(Index(3), false, Index(0), Index(0)), "a late acknowledgement");
+    assert!(progress.on_accepted(Index(3), false, Index(0), Index(0)), "a late acknowledgement");
     assert_eq!(progress.matched(), Index(5));
 }
 
@@ -42,7 +42,7 @@ fn a_rejection_lowers_the_next_index_by_at_least_one() {
     let mut number = progress.sent(Index(9), 0, Index(0));
     // A useless hint: the follower claims a last index at or above the probed one.
     for prev in (0..=9).rev() {
-        let refusal = progress.rejected(number, Index(prev), Index(9), None, Index(10));
+        let refusal = progress.on_rejected(number, Index(prev), Index(9), None, Index(10));
         assert_eq!(refusal, Rejection::BackUp);
         assert_eq!(progress.next(), Index(prev).max(Index(1)));
         number = progress.sent(Index(prev), 0, Index(0));
@@ -53,10 +53,10 @@ fn a_rejection_lowers_the_next_index_by_at_least_one() {
 fn follower_data_loss_is_confirmed_only_by_a_probe_sent_after_the_first_sign() {
     let mut progress = replicating(5);
     let reject =
-        |progress: &mut Progress, number| progress.rejected(number, Index(5), Index(2), None, Index(3));
+        |progress: &mut Progress, number| progress.on_rejected(number, Index(5), Index(2), None, Index(3));
     let before = progress.sent(Index(5), 0, Index(0));
     assert_eq!(reject(&mut progress, before), Rejection::BackUp);
-    assert_eq!(progress.counted(), Index(0));
+    assert_eq!(progress.counted_index(), Index(0));
     let after = progress.sent(Index(5), 0, Index(0));
     assert_eq!(reject(&mut progress, before), Rejection::Late, "this rejection may be as late as the first");
     assert_eq!(reject(&mut progress, after + 1), Rejection::Late, "no append had this number");
@@ -64,22 +64,22 @@ fn follower_data_loss_is_confirmed_only_by_a_probe_sent_after_the_first_sign() {
     assert_eq!(reject(&mut progress, after), expected);
     assert_eq!(progress.next(), Index(3));
     progress.sent(Index(4), 0, Index(0));
-    assert!(!progress.accepted(Index(5), false, Index(0), Index(0)), "a response from before the loss");
-    assert!(progress.accepted(Index(4), false, Index(0), Index(0)));
-    assert_eq!(progress.counted(), Index(0));
+    assert!(!progress.on_accepted(Index(5), false, Index(0), Index(0)), "a response from before the loss");
+    assert!(progress.on_accepted(Index(4), false, Index(0), Index(0)));
+    assert_eq!(progress.counted_index(), Index(0));
     progress.sent(Index(6), 0, Index(0));
     for number in [before, after] {
         assert_eq!(reject(&mut progress, number), Rejection::Late, "this loss was reported already");
     }
     assert_eq!((progress.matched(), progress.next()), (Index(4), Index(7)), "the progress is unchanged");
     let reject_behind =
-        |progress: &mut Progress, number| progress.rejected(number, Index(4), Index(3), None, Index(4));
+        |progress: &mut Progress, number| progress.on_rejected(number, Index(4), Index(3), None, Index(4));
     // A rejection that later responses have overtaken, which can happen with any follower.
     let overtaken = progress.sent(Index(6), 0, Index(0));
     assert_eq!(reject_behind(&mut progress, overtaken), Rejection::BackUp, "a new suspicion of data loss");
     assert_eq!(reject_behind(&mut progress, overtaken), Rejection::Late);
-    assert!(progress.accepted(Index(6), false, Index(0), Index(0)));
-    assert_eq!(progress.counted(), Index(6));
+    assert!(progress.on_accepted(Index(6), false, Index(0), Index(0)));
+    assert_eq!(progress.counted_index(), Index(6));
 }
 
 /// The follower loses more before it has regained the acknowledged entries.
@@ -88,16 +88,16 @@ fn a_second_data_loss_is_reported_before_the_follower_has_recovered_from_the_fir
     let mut progress = replicating(5);
     let lose = |progress: &mut Progress, prev, last| {
         let number = progress.sent(Index(prev), 0, Index(0));
-        progress.rejected(number, Index(prev), Index(last), None, Index(last + 1))
+        progress.on_rejected(number, Index(prev), Index(last), None, Index(last + 1))
     };
     let named = |last| Rejection::Regressed { acknowledged: Index(5), shown: Index(last) };
     assert_eq!(lose(&mut progress, 5, 2), Rejection::BackUp);
     assert_eq!(lose(&mut progress, 5, 2), named(2));
     progress.sent(Index(4), 0, Index(0));
-    assert!(progress.accepted(Index(4), false, Index(0), Index(0)));
+    assert!(progress.on_accepted(Index(4), false, Index(0), Index(0)));
     assert_eq!(lose(&mut progress, 4, 1), Rejection::BackUp, "the rejection may be late");
     assert_eq!(lose(&mut progress, 4, 1), named(1));
-    assert_eq!((progress.counted(), progress.next()), (Index(0), Index(2)));
+    assert_eq!((progress.counted_index(), progress.next()), (Index(0), Index(2)));
 }
 
 /// The follower's log is long enough, but has a different entry at an acknowledged index.
@@ -106,11 +106,11 @@ fn a_conflict_at_an_acknowledged_index_counts_as_data_loss() {
     let mut progress = replicating(5);
     let mut reject = || {
         let number = progress.sent(Index(5), 0, Index(0));
-        progress.rejected(number, Index(5), Index(9), Some(Position::new(4, 1)), Index(4))
+        progress.on_rejected(number, Index(5), Index(9), Some(Position::new(4, 1)), Index(4))
     };
     assert_eq!(reject(), Rejection::BackUp);
     assert_eq!(reject(), Rejection::Regressed { acknowledged: Index(5), shown: Index(3) });
-    assert_eq!(progress.counted(), Index(0));
+    assert_eq!(progress.counted_index(), Index(0));
 }
 
 /// One of several appends in flight is lost. The others are rejected, and each rejection may arrive after the acknowledgement of
@@ -119,17 +119,17 @@ fn a_conflict_at_an_acknowledged_index_counts_as_data_loss() {
 fn a_series_of_late_rejections_is_not_reported_as_data_loss() {
     let mut progress = replicating(5);
     let reject =
-        |progress: &mut Progress, number| progress.rejected(number, Index(5), Index(3), None, Index(4));
+        |progress: &mut Progress, number| progress.on_rejected(number, Index(5), Index(3), None, Index(4));
     let refused: Vec<u64> = (0..10).map(|_| progress.sent(Index(5), 0, Index(0))).collect();
     assert_eq!(reject(&mut progress, refused[0]), Rejection::BackUp);
     for (now, number) in (1..).zip(&refused[1..]) {
-        progress.heartbeat_due();
-        progress.alive(now, 10);
+        progress.end_heartbeat_interval();
+        progress.on_liveness(now, 10);
         assert!(progress.may_send(Index(5)), "the follower is probed again");
         progress.sent(Index(5), 0, Index(0));
         assert_eq!(reject(&mut progress, *number), Rejection::Late);
     }
-    assert!(progress.accepted(Index(5), false, Index(0), Index(0)));
-    assert_eq!((progress.counted(), progress.sending()), (Index(5), Sending::Replicate));
+    assert!(progress.on_accepted(Index(5), false, Index(0), Index(0)));
+    assert_eq!((progress.counted_index(), progress.sending()), (Index(5), ReplicationMode::Replicate));
     assert_eq!(reject(&mut progress, refused[9]), Rejection::BackUp, "a new suspicion starts over");
 }
