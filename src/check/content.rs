@@ -39,7 +39,7 @@ impl Content {
         Self::new(self.length.saturating_add(more.length), add_mod_prime(shifted, more.fingerprint()))
     }
 
-    /// The rest after the prefix `front`, such that `front.then(rest)` equals `self`.
+    /// The rest after the prefix `front`, such that `front.followed_by(rest)` equals `self`.
     pub fn strip_prefix(self, front: Self) -> Option<Self> {
         let length = self.length.checked_sub(front.length)?;
         let shifted = multiply_mod_prime(front.fingerprint(), base_to_the_power(length));

@@ -188,7 +188,7 @@ impl<F: Fs> DirGuard<F> {
             .map_err(|IoFailure { op, path, source, .. }| SnapshotError::Io { op, path, source })
     }
 
-    /// As `recognize`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
+    /// As `check_same_directory`, and also upgrades NODE to format version 2. Call it before publishing a version 2 file.
     pub(crate) fn raise(&self) -> Result<(), IoFailure> {
         node_file::raise(&self.fs, &self.dir, self.disk, Format::Configurations)
     }

@@ -425,7 +425,7 @@ impl Leader {
         }
     }
 
-    /// Whether `prepare` has something to send.
+    /// Whether `prepare_messages` has something to send.
     pub(in crate::raft) fn has_work(&self, core: &Core) -> bool {
         self.reads.can_begin()
             || self.peers.values().any(|peer| peer.may_send(last_sendable_index(core, peer)))
