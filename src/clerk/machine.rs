@@ -10,14 +10,14 @@
 //! | `calls`    | the calls in flight, each in one state, and their timers               |
 //! | `links`    | connection events, and which server a call is sent to                  |
 //! | `search`   | finds the successor of a silent leader                                 |
-//! | `pace`     | the pauses that follow from the cluster's timing                       |
+//! | `servers`  | the known servers: connections, suspicion, and the pauses of retries   |
 //! | `writes`   | assigns sequence numbers, as many at once as the window allows         |
 //! | `batches`  | sends concurrent writes as one request                                 |
 //! | `reads`    | how fresh a read must be, and which servers may serve it               |
 //! | `lent`     | which reads the map of the in-process node may serve                   |
 //! | `read_snapshots` | which server holds each read snapshot                            |
 //! | `sessions` | opening and closing the session                                        |
-//! | `answers`  | what a response or a refusal means for its call, and how calls end     |
+//! | `responses` | what a response or a refusal means for its call, and how calls end     |
 //! | `turns`    | a transaction's unconfirmed reads, and its commit in a turn            |
 //! | `voids`    | settles a doubtful write that the leader refuses                       |
 //! | `private`  | what differs for a private map                                         |
@@ -25,7 +25,6 @@
 //! | `close`    | which calls end when the client is closed                              |
 //! | `members`  | keeps the list of servers up to date                                   |
 
-mod answers;
 mod batches;
 mod calls;
 mod close;
@@ -34,11 +33,11 @@ pub mod id_map;
 mod lent;
 mod links;
 mod members;
-mod pace;
 mod private;
 mod read_only;
 mod read_snapshots;
 mod reads;
+mod responses;
 mod search;
 pub mod sequences;
 pub mod servers;

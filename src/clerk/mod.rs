@@ -3,38 +3,31 @@
 //! [`Clerk`] is cheap to clone. All clones share one session and one connection to each server, and up to eight clients in a
 //! process share a connection. The logic is in `machine.rs`, the I/O in `connection/driver.rs`, and the public API here.
 
-mod attempt;
+mod bulk;
 mod clock;
 mod close;
 mod cluster;
 pub(crate) mod connection;
 pub(crate) mod deadline;
-mod delete_all;
 pub(super) mod error;
 pub(crate) mod fork;
 pub mod lease;
-mod load;
 pub mod machine;
 mod members;
 mod pairs;
 mod pending;
 mod prefix;
-mod put_many;
 mod quota;
+mod read_snapshot;
 mod readiness;
 mod reads;
-mod snapshot;
-mod transactions;
+mod transaction;
 mod ttl;
-mod turn;
 pub mod watch;
-mod write_set;
 mod writes;
 
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod world;
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::{Arc, Weak};
@@ -45,7 +38,8 @@ use raftmap_storage::types::NodeId;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-pub use self::attempt::Attempt;
+pub use self::bulk::load::{LoadCause, LoadError, Row};
+pub use self::bulk::put_many::PutManyError;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::LinkEvents;
 use self::connection::driver::{Shared, State};
@@ -59,19 +53,18 @@ pub use self::lease::election::Election;
 pub use self::lease::keeper::Lease;
 pub use self::lease::lock::Lock;
 pub use self::lease::register::Registration;
-pub use self::load::{LoadCause, LoadError, Row};
 pub use self::machine::Reads;
 use self::machine::{CallId, Ending, Machine, NEVER, ServerAddress, ServerId};
 pub use self::members::MemberError;
 pub use self::pairs::Pairs;
 pub use self::pending::Pending;
-pub use self::put_many::PutManyError;
-pub use self::snapshot::Snapshot;
-pub use self::turn::Turn;
+pub use self::read_snapshot::Snapshot;
+pub use self::transaction::attempt::Attempt;
+pub use self::transaction::turn::Turn;
+pub use self::transaction::write_set::PushedKey;
 pub use self::watch::cursor::{Change, Event, Update, View};
 pub use self::watch::mirror::Mirror;
 pub use self::watch::stream::Watch;
-pub use self::write_set::PushedKey;
 pub use self::writes::{Compared, Written};
 use crate::kv::{LimitError, WINDOW_MIN};
 use crate::wire::client::{Answer, Refusal, ServerTiming};

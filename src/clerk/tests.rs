@@ -12,6 +12,7 @@ mod search;
 mod servers;
 mod sessions;
 mod voids;
+mod world;
 
 use std::net::SocketAddr;
 use std::sync::Arc;

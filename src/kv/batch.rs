@@ -7,9 +7,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Owner, Request, RequestId};
+use super::command_ref::Change;
 use super::operation::{OPERATION_OVERHEAD, Operation, TRANSACTION_TAG, WriteRef};
 use super::transaction::{Transact, Transaction};
-use super::write::Change;
 use crate::codec::{self, Reader, octets};
 
 /// The most writes in a batch.

@@ -17,9 +17,9 @@ use bytes::Bytes;
 use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
+use super::command_ref::Change;
 use super::limits::{LimitError, Limits};
 use super::transaction::{Aborted, Transact, Transacted};
-use super::write::Change;
 use crate::codec::{self, CodecError, octets};
 
 /// Log time in milliseconds: the leader's monotonic clock, carried by the entries. It is not a date, never goes back, and stops

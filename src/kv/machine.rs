@@ -9,6 +9,7 @@ use super::cached_reply::Kept;
 use super::command::{
     Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
 };
+use super::command_ref::Change;
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::operation::{Operation, WriteRef};
@@ -22,7 +23,6 @@ use super::store::pairs::{Pairs, Versioned};
 use super::store::tree::PREFETCH_KEYS;
 use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
 use super::transaction::{Aborted, Transact, Transacted};
-use super::write::Change;
 use crate::codec::CodecError;
 
 /// The map and its sessions at one log position. Cloning copies one pointer per tree; the clones share data copy-on-write.

@@ -9,6 +9,7 @@
 mod batch;
 mod cached_reply;
 mod command;
+mod command_ref;
 mod encoded;
 mod layers;
 mod leftovers;
@@ -27,7 +28,6 @@ mod store;
 mod tests;
 mod transaction;
 mod void;
-mod write;
 
 pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
 pub(crate) use self::batch::{BatchBuilder, Unencoded};
@@ -35,6 +35,7 @@ pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
     SessionId, Write,
 };
+pub(crate) use self::command_ref::{Change, Verb};
 pub use self::layers::{Frozen, ReadResult};
 pub use self::leftovers::Leased;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
@@ -62,5 +63,4 @@ pub use self::transaction::{
     TransactionError,
 };
 pub(crate) use self::transaction::{pushed_key, pushed_under, sum};
-pub(crate) use self::write::{Change, Verb};
 pub use crate::codec::CodecError;

@@ -2,10 +2,10 @@
 //! leader and the map all handle writes in this form.
 
 use super::command::{Fingerprint, LogTime, Owner, Request, RequestId, SessionId, Write};
+use super::command_ref::Change;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
 use super::transaction::{Transact, TransactionError};
-use super::write::Change;
 use crate::codec::{Reader, put_number};
 
 /// The bincode tags of [`Request::Write`] and [`Request::Transact`].

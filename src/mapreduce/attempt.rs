@@ -5,6 +5,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use super::control::Watch;
 use super::error::Error;
 use super::input::Part;
 use super::layout::{Place, sync_folder};
@@ -13,7 +14,6 @@ use super::program::Program;
 use super::record::{Kind, TaskId};
 use super::sorted::Reader;
 use super::sorter::Sorter;
-use super::watch::Watch;
 use super::{commands, library};
 
 pub(super) struct Attempt {

@@ -12,12 +12,12 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 
 use super::attempt::Trouble;
+use super::control::Watch;
 use super::error::Error;
 use super::input::{Lines, Part};
 use super::merge::Merge;
 use super::sorted::{PAIR_MAX, Pair};
 use super::sorter::Sorter;
-use super::watch::Watch;
 
 /// The I/O buffer size.
 const BUFFER: usize = 256 * 1024;

@@ -7,13 +7,13 @@ use std::path::Path;
 use bytes::Bytes;
 
 use super::attempt::Trouble;
+use super::control::Watch;
 use super::error::Error;
 use super::input::Lines;
 use super::merge::Merge;
 use super::program::{MapReduce, Values};
 use super::sorted::Pair;
 use super::sorter::Sorter;
-use super::watch::Watch;
 
 /// Maps some lines of the file `name`.
 pub(super) fn map(

@@ -6,9 +6,9 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
+use super::control::Watch;
 use super::error::Error;
 use super::sorted::{Pair, Reader, Writer};
-use super::watch::Watch;
 
 /// A list that is not open yet. An empty one opens as [`None`].
 pub(super) type Source<'a> = Box<dyn FnOnce() -> Result<Option<Reader>, Error> + 'a>;

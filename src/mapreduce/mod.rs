@@ -41,6 +41,7 @@
 
 mod attempt;
 mod commands;
+mod control;
 mod error;
 mod input;
 mod job;
@@ -54,7 +55,6 @@ mod sorter;
 mod status;
 mod store;
 mod tasks;
-mod watch;
 mod worker;
 
 use std::sync::Arc;

@@ -10,10 +10,10 @@ use std::path::PathBuf;
 use hashbrown::HashTable;
 
 use super::attempt::Trouble;
+use super::control::Watch;
 use super::error::Error;
 use super::merge::{Merge, Source};
 use super::sorted::{PAIR_MAX, Pair, Reader, Writer};
-use super::watch::Watch;
 
 /// Reduce tasks are numbered in two bytes.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use tokio::task::JoinSet;
 
 use super::attempt::{Attempt, Room, Trouble};
+use super::control::Watch;
 use super::error::Error;
 use super::input::{Part, parts};
 use super::layout::{Place, attempt_of};
@@ -18,7 +19,6 @@ use super::record::{
 };
 use super::store::{Store, parse};
 use super::tasks::Tasks;
-use super::watch::Watch;
 use super::{Progress, TRIES, Workers, job};
 use crate::Scan;
 

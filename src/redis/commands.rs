@@ -1,4 +1,4 @@
-//! The command table: each command's arity, keys and handler. A command on keys has a row here and a function in `strings`.
+//! The command table: each command's arity, keys and handler. A command on keys has a row here and a function in `handlers::strings`.
 
 use std::collections::HashMap;
 use std::ops::RangeInclusive;
@@ -9,9 +9,9 @@ use bytes::Bytes;
 use self::Kind::{Local, Read, Write};
 use super::channels::{self, Topic};
 use super::draft::Draft;
-use super::expiry::{self, Unit};
+use super::handlers::expiry::{self, Unit};
+use super::handlers::{command_info, float, server_info, strings};
 use super::resp::{Outcome, Refusal, WORD_BYTES, number, refusal, upper};
-use super::{command_info, float, server_info, strings};
 
 /// Applies a command to a draft. The command's arity has been checked.
 pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;

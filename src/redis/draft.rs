@@ -9,10 +9,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
+use super::channels;
 use super::commands::{Command, Kind};
 use super::database::Database;
+use super::handlers::server_info;
 use super::resp::{OK, Reply};
-use super::{channels, server_info};
 use crate::{Condition, Error, Transaction, WithTtl};
 
 /// The most bytes that the commands of one draft may read and write in total.

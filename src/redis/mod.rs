@@ -21,20 +21,14 @@
 // | `connection_limit` | connection limits                                         |
 // | `session`          | per-connection state: login, pipelines, `WATCH`, `MULTI`  |
 // | `commands`         | the command table                                         |
-// | `command_info`     | `COMMAND`                                                 |
-// | `strings`, `float` | the commands on keys                                      |
-// | `expiry`           | TTLs and calendar times                                   |
+// | `handlers`         | the commands on keys, and those that describe the server  |
 // | `scripts`          | Lua scripts                                               |
 // | `draft`            | evaluates commands against keys that were read            |
 // | `store`            | reads those keys, and commits the draft                   |
 // | `database`         | the prefixes of numbered databases                        |
-// | `keyspace`         | commands over all keys                                    |
-// | `cursors`          | the cursors of `SCAN`                                     |
 // | `channels`         | `PUBLISH`                                                 |
 // | `events`           | subscriptions to messages and keyspace events             |
-// | `server_info`      | server information for connecting clients                 |
 // | `health`           | whether a quorum is reachable, and when clients must go   |
-// | `sentinel`         | `SENTINEL`                                                |
 // | `glob`             | key and channel patterns                                  |
 
 #![cfg_attr(
@@ -43,19 +37,15 @@
 )]
 
 mod channels;
-mod command_info;
 mod commands;
 mod connection;
 mod connection_limit;
-mod cursors;
 mod database;
 mod draft;
 mod events;
-mod expiry;
-mod float;
 mod glob;
+mod handlers;
 mod health;
-mod keyspace;
 #[cfg(not(feature = "redis-scripts"))]
 mod no_scripts;
 mod queues;
@@ -64,11 +54,8 @@ pub mod resp;
 mod rounds;
 #[cfg(feature = "redis-scripts")]
 mod scripts;
-mod sentinel;
-mod server_info;
 mod session;
 mod store;
-mod strings;
 
 use std::io;
 use std::net::SocketAddr;
@@ -83,14 +70,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
 use self::connection_limit::{Place, Places};
-use self::cursors::Cursors;
 use self::database::Database;
+use self::handlers::cursors::Cursors;
+use self::handlers::sentinel::Endpoint;
 use self::health::Health;
 #[cfg(not(feature = "redis-scripts"))]
 use self::no_scripts::Scripts;
 #[cfg(feature = "redis-scripts")]
 use self::scripts::Scripts;
-use self::sentinel::Endpoint;
 use self::session::Session;
 use self::store::Store;
 use crate::{Address, Clerk};

@@ -46,7 +46,7 @@ const DATES: &[&str] = &["SystemTime", "UNIX_EPOCH", "modified"];
 const DATELESS: &[&str] = &["src/", "storage/src/", "net/src/"];
 /// Clients of Redis may name a date. It becomes a length of time before anything is written. A private map may ask for
 /// TTLs that run by the wall clock.
-const NAMES_DATES: &[&str] = &["src/redis/expiry.rs", "src/node/io/private_files.rs"];
+const NAMES_DATES: &[&str] = &["src/redis/handlers/expiry.rs", "src/node/io/private_files.rs"];
 
 pub(crate) fn dates(source: &Source) -> Vec<String> {
     if NAMES_DATES.contains(&source.path.as_str())

@@ -14,7 +14,7 @@ const COMMAND: &[&str] = &[
     "src/mapreduce/job.rs",
     "src/redis/session/mod.rs",
     "src/status.rs",
-    "src/clerk/world.rs",
+    "src/clerk/tests/world.rs",
 ];
 /// The released field `IdentityError::Needed::command`, which no message shows.
 const COMMAND_FIELD: &str = "`raftmap cert ";

@@ -3,6 +3,6 @@
 pub(super) mod election;
 pub(super) mod keeper;
 pub(super) mod lock;
-mod patience;
 pub mod queue;
 pub(super) mod register;
+mod timeout;

@@ -1,11 +1,13 @@
 //! The servers that a client knows: which are connected, which are suspect, and which is the current target of requests.
 
+mod pace;
+
 use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use super::pace::Pace;
+use self::pace::Pace;
 use crate::wire::client::{NodeCluster, ServerTiming};
 use crate::wire::members::Address;
 

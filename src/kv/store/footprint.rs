@@ -2,6 +2,7 @@
 
 use super::pairs::Pairs;
 use crate::kv::command::Request;
+use crate::kv::command_ref::{Change, Verb};
 use crate::kv::encoded::{StepRef, StepVerb};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
@@ -9,7 +10,6 @@ use crate::kv::operation::Operation;
 use crate::kv::query::history::Effect;
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::transaction::{Condition, PUSHED_DIGITS};
-use crate::kv::write::{Change, Verb};
 
 /// The overhead of a pair: its header, and its share of a page and of the tree.
 pub(in crate::kv) const PAIR_BYTES: u64 = 64;

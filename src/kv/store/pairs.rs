@@ -13,11 +13,11 @@ use super::tree::Tree;
 use super::ttl::Ttls;
 use crate::codec::octets;
 use crate::kv::command::{LogTime, Reply};
+use crate::kv::command_ref::{Change, Verb};
 use crate::kv::layers::{Found, Layers, ReadResult};
 use crate::kv::limits::Limits;
 use crate::kv::query::history::{Effect, Observer};
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::write::{Change, Verb};
 
 /// A value and its version.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

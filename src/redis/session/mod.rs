@@ -12,12 +12,13 @@ use bytes::{Bytes, BytesMut};
 use tokio::time::Instant;
 
 use self::multi::Multi;
+use super::Server;
 use super::commands::{Command, Kind};
 use super::events::Subscriptions;
+use super::handlers::sentinel::{Endpoint, sentinel};
+use super::handlers::{keyspace, server_info};
 use super::resp::{OK, Outcome, Refusal, Reply, Version, number, refusal};
-use super::sentinel::{Endpoint, sentinel};
 use super::store::{Store, Watched};
-use super::{Server, keyspace, server_info};
 
 /// The size limit of one command, and of all commands queued by `MULTI`.
 const COMMAND_BYTES_MAX: usize = 4 << 20;

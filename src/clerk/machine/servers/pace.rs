@@ -9,13 +9,13 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 
 /// The pauses of a client. None is longer than with servers that report no timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Pace {
+pub(in crate::clerk::machine) struct Pace {
     /// The pause before a retry when no server names a reachable leader, and between two probes of a search.
-    pub(super) no_leader_pause: Duration,
+    pub(in crate::clerk::machine) no_leader_pause: Duration,
     /// How long a connection attempt runs before the next server is tried in parallel.
-    pub(super) stagger: Duration,
+    pub(in crate::clerk::machine) stagger: Duration,
     /// How long the leader must be silent before a successor can have been elected. `None`: unknown.
-    pub(super) search_after: Option<Duration>,
+    pub(in crate::clerk::machine) search_after: Option<Duration>,
 }
 
 impl Default for Pace {
@@ -30,7 +30,7 @@ impl Default for Pace {
 
 impl Pace {
     /// The pace for members with these timings. The quickest of them is the first to campaign.
-    pub(super) fn of(timings: impl Iterator<Item = ServerTiming>) -> Self {
+    pub(in crate::clerk::machine) fn of(timings: impl Iterator<Item = ServerTiming>) -> Self {
         timings.fold(Self::default(), |pace, timing| {
             let heartbeat = Duration::from_millis(timing.heartbeat_ms.into()).max(HEARTBEAT_MIN);
             // A follower's timer may have run for one heartbeat when the leader dies.

@@ -2,10 +2,10 @@
 
 use bytes::Bytes;
 
-use super::commands::{Command, KeysAt, Kind, Row, TABLE, row};
-use super::resp::{Outcome, Reply, refusal, upper};
+use crate::redis::commands::{Command, KeysAt, Kind, Row, TABLE, row};
+use crate::redis::resp::{Outcome, Reply, refusal, upper};
 
-pub(super) fn command(command: &Command) -> Outcome {
+pub(in crate::redis) fn command(command: &Command) -> Outcome {
     let verb = command.args.first().map_or("INFO".into(), |verb| upper(verb));
     Ok(match (verb.as_str(), command.args.get(1..).unwrap_or_default()) {
         ("COUNT", []) => Reply::count(TABLE.len()),

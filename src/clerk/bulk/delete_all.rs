@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::error::{Error, Result};
 use super::load::is_in_doubt;
-use super::writes::written;
-use super::{Clerk, Forget, Reads};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::writes::written;
+use crate::clerk::{Clerk, Forget, Reads};
 use crate::kv::{AbortReason, Aborted, COUNTED_MAX, Command, Keys, Pair, Prefixed, Scan, Transaction};
 
 /// Single deletes in flight.

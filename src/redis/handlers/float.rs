@@ -1,16 +1,16 @@
 //! `INCRBYFLOAT`. Redis adds in 80-bit floating point and prints 17 decimals, so that 0.1 + 0.2 is 0.3. Fixed point with 17
 //! decimals gives the same digits, without the rounding noise. Numbers beyond its range of 10^21 are added as `f64`.
 
-use super::commands::Command;
-use super::draft::{Draft, Life};
-use super::resp::{Outcome, Refusal, Reply, refusal};
+use crate::redis::commands::Command;
+use crate::redis::draft::{Draft, Life};
+use crate::redis::resp::{Outcome, Refusal, Reply, refusal};
 
 const DECIMALS: usize = 17;
 const ONE: u128 = 10_u128.pow(DECIMALS as u32);
 /// The longest number, as in Redis.
 const DIGITS_MAX: usize = 5 << 10;
 
-pub(super) fn add(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn add(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, by], _) = command.first()?;
     let ((old, old_fixed), (by, by_fixed)) = (parse(&draft.get(key).unwrap_or("0".into()))?, parse(by)?);
     let sum = match old_fixed.zip(by_fixed).and_then(|(old, by)| old.checked_add(by)) {

@@ -11,8 +11,8 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_storage::types::{NodeId, Position};
 
-use super::Reads;
-use super::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, ServerInfo, Unsent};
+use crate::clerk::Reads;
+use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, ServerInfo, Unsent};
 use crate::kv::{
     self, Command, Limits, LogTime, Outcome, Owner, Proposal, Restore, SessionId, StateMachine, Transacted,
     Transaction,
@@ -199,7 +199,7 @@ impl World {
     }
 
     fn replay(&self) -> String {
-        format!("replay with RAFTMAP_SEED={} cargo test --lib clerk::world:", self.seed)
+        format!("replay with RAFTMAP_SEED={} cargo test --lib clerk::tests::world:", self.seed)
     }
 
     fn pass_time(&mut self) {

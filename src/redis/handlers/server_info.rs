@@ -1,20 +1,20 @@
 //! Server information that clients request when they connect.
 
-use super::commands::Command;
-use super::glob::Glob;
 use super::keyspace;
-use super::resp::{Outcome, Reply, Version, refusal, upper};
-use super::store::Store;
+use crate::redis::commands::Command;
+use crate::redis::glob::Glob;
+use crate::redis::resp::{Outcome, Reply, Version, refusal, upper};
+use crate::redis::store::Store;
 
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
 const LIKE: &str = "7.0.0";
 
-pub(super) fn ping(command: &Command) -> Outcome {
+pub(in crate::redis) fn ping(command: &Command) -> Outcome {
     Ok(command.args.first().cloned().map_or(Reply::Status("PONG"), Reply::Bulk))
 }
 
 /// `CONFIG GET` reports the settings of a Redis server with equivalent behaviour.
-pub(super) fn config(command: &Command, databases: usize) -> Outcome {
+pub(in crate::redis) fn config(command: &Command, databases: usize) -> Outcome {
     let ([verb], patterns) = command.first()?;
     if upper(verb) != "GET" {
         return Err(refusal("raftmap knows CONFIG GET alone: it is set up when it is started"));
@@ -40,7 +40,7 @@ pub(super) fn config(command: &Command, databases: usize) -> Outcome {
 }
 
 /// Without a quorum, the member describes itself as Redis does a replica that has lost its master.
-pub(super) async fn info(command: &Command, stores: &[Store], has_quorum: bool) -> Outcome {
+pub(in crate::redis) async fn info(command: &Command, stores: &[Store], has_quorum: bool) -> Outcome {
     let asked: Vec<String> = command.args.iter().map(|name| upper(name)).collect();
     let names = |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
     let own = env!("CARGO_PKG_VERSION");
@@ -68,11 +68,11 @@ pub(super) async fn info(command: &Command, stores: &[Store], has_quorum: bool) 
     Ok(Reply::text(sections.join("\r\n")))
 }
 
-pub(super) fn role() -> Reply {
+pub(in crate::redis) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])
 }
 
-pub(super) fn hello(version: Version, id: i64) -> Reply {
+pub(in crate::redis) fn hello(version: Version, id: i64) -> Reply {
     let fields = [
         ("server", Reply::text("raftmap")),
         ("version", Reply::text(LIKE)),

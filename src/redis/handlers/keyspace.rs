@@ -1,23 +1,23 @@
 //! Commands over all keys. They read page by page, not at one point in time.
 
-use super::channels;
-use super::commands::Command;
 use super::cursors::Cursors;
-use super::glob::Glob;
-use super::resp::{OK, Outcome, Reply, number, refusal, syntax, upper};
-use super::store::halfway;
+use crate::redis::channels;
+use crate::redis::commands::Command;
+use crate::redis::glob::Glob;
+use crate::redis::resp::{OK, Outcome, Reply, number, refusal, syntax, upper};
+use crate::redis::store::halfway;
 use crate::{Clerk, Keys, Page, Scan};
 
 /// The most keys that `KEYS` returns.
 const KEYS_MAX: usize = 10_000;
 
 /// The number of keys, without that of published messages.
-pub(super) async fn size(clerk: &Clerk) -> crate::Result<u64> {
+pub(in crate::redis) async fn size(clerk: &Clerk) -> crate::Result<u64> {
     let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::KEY))?;
     Ok(all.saturating_sub(hidden.is_some().into()))
 }
 
-pub(super) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> Outcome {
+pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> Outcome {
     let ([cursor], options) = command.first()?;
     let after =
         (cursor != "0").then(|| cursors.find(cursor).ok_or_else(|| refusal("invalid cursor"))).transpose()?;
@@ -37,7 +37,7 @@ pub(super) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) ->
     Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(matching(page, &pattern).collect())]))
 }
 
-pub(super) async fn keys(clerk: &Clerk, command: &Command) -> Outcome {
+pub(in crate::redis) async fn keys(clerk: &Clerk, command: &Command) -> Outcome {
     let ([pattern], _) = command.first()?;
     let pattern = Glob::new(pattern)?;
     let clerk = clerk.with_one_cluster();
@@ -61,7 +61,7 @@ fn matching(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
         .map(Reply::Bulk)
 }
 
-pub(super) async fn flush(clerk: &Clerk, command: &Command) -> Outcome {
+pub(in crate::redis) async fn flush(clerk: &Clerk, command: &Command) -> Outcome {
     if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper(option).as_str())) {
         return Err(syntax());
     }

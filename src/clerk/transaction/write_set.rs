@@ -5,12 +5,12 @@ use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
 
-use super::error::{Error, Result};
+use crate::clerk::error::{Error, Result};
 use crate::kv::{Aborted, Keys, Step, Versioned, pushed_key, pushed_under, sum};
 
 /// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
 #[derive(Debug, Default)]
-pub(super) struct WriteSet {
+pub(in crate::clerk) struct WriteSet {
     /// The clears and pushes, in order.
     on_ranges: Vec<Step>,
     /// The steps on each key, in order, from its latest put or delete on.
@@ -35,7 +35,7 @@ impl PushedKey {
 }
 
 impl WriteSet {
-    pub(super) fn push(&mut self, step: Step) {
+    pub(in crate::clerk) fn push(&mut self, step: Step) {
         match &step {
             Step::Put { key, .. } | Step::Delete { key } => _ = self.on_keys.insert(key.clone(), vec![step]),
             Step::Append { key, .. }
@@ -51,26 +51,26 @@ impl WriteSet {
     }
 
     /// The key of the last push step. `prefix` is as the caller gave it.
-    pub(super) fn last_pushed(&self, prefix: Bytes) -> PushedKey {
+    pub(in crate::clerk) fn last_pushed(&self, prefix: Bytes) -> PushedKey {
         PushedKey { prefix, step: self.on_ranges.len().saturating_sub(1), version: self.version.clone() }
     }
 
-    pub(super) fn committed(&self, version: u64) {
+    pub(in crate::clerk) fn committed(&self, version: u64) {
         self.version.get_or_init(|| version);
     }
 
     /// All steps, in the order of the commit.
-    pub(super) fn steps(&self) -> impl Iterator<Item = Step> {
+    pub(in crate::clerk) fn steps(&self) -> impl Iterator<Item = Step> {
         self.on_ranges.iter().chain(self.on_keys.values().flatten()).cloned()
     }
 
     /// The keys that have steps of their own.
-    pub(super) fn keys(&self) -> impl Iterator<Item = &Bytes> {
+    pub(in crate::clerk) fn keys(&self) -> impl Iterator<Item = &Bytes> {
         self.on_keys.keys()
     }
 
     /// The ranges that it clears or pushes into.
-    pub(super) fn ranges(&self) -> impl Iterator<Item = Keys> {
+    pub(in crate::clerk) fn ranges(&self) -> impl Iterator<Item = Keys> {
         self.on_ranges.iter().filter_map(|step| match step {
             Step::Clear { keys } => Some(keys.clone()),
             Step::Insert { prefix, .. } => Some(pushed_under(prefix)),
@@ -79,7 +79,7 @@ impl WriteSet {
     }
 
     /// Whether the new value of `key` does not depend on the stored one.
-    pub(super) fn overwrites(&self, key: &Bytes) -> bool {
+    pub(in crate::clerk) fn overwrites(&self, key: &Bytes) -> bool {
         let overwrites =
             |step: &Step| matches!(step, Step::Put { .. } | Step::Delete { .. } | Step::Replace { .. });
         self.clears(key) || self.on_keys.get(key).is_some_and(|steps| steps.iter().any(overwrites))
@@ -93,7 +93,11 @@ impl WriteSet {
     ///
     /// # Errors
     /// [`Error::Undone`]: an addition would abort the commit.
-    pub(super) fn value(&self, key: &Bytes, stored: Option<Versioned>) -> Result<Option<Versioned>> {
+    pub(in crate::clerk) fn value(
+        &self,
+        key: &Bytes,
+        stored: Option<Versioned>,
+    ) -> Result<Option<Versioned>> {
         let mut found = stored.filter(|_| !self.clears(key));
         for (position, step) in self.on_keys.get(key).into_iter().flatten().enumerate() {
             let old = found.as_ref().map(|found| &found.value[..]);

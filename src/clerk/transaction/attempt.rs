@@ -10,10 +10,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::deadline::Countdown;
-use super::error::{Error, Result};
 use super::write_set::{PushedKey, WriteSet};
-use super::{Clerk, Reads, Turn, copy, random};
+use crate::clerk::deadline::Countdown;
+use crate::clerk::error::{Error, Result};
+use crate::clerk::{Clerk, Reads, Turn, copy, random};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, PARTS_MAX, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction,
     Versioned, Wanted, WantedKey,

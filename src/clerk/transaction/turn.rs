@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::deadline::Countdown;
-use super::error::{Error, Result};
-use super::{Clerk, random, unexpected};
+use crate::clerk::deadline::Countdown;
+use crate::clerk::error::{Error, Result};
+use crate::clerk::{Clerk, random, unexpected};
 use crate::kv::{Keys, PARTS_MAX, Prefixed, Selected, Transacted, Transaction, WantedKey, WithTtl};
 use crate::wire::client::{Answer, Ask};
 use crate::wire::turn::{Cover, LENGTHS, RANGES_MAX, Ticket, TurnRequest};

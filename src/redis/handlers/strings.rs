@@ -5,29 +5,29 @@
 
 use bytes::Bytes;
 
-use super::commands::Command;
-use super::draft::{Draft, Life};
 use super::expiry::Unit;
-use super::resp::{OK, Outcome, Refusal, Reply, number, refusal, syntax, upper};
+use crate::redis::commands::Command;
+use crate::redis::draft::{Draft, Life};
+use crate::redis::resp::{OK, Outcome, Refusal, Reply, number, refusal, syntax, upper};
 
 /// The largest value that any cluster allows.
 const VALUE_MAX: usize = 1 << 20;
 
-pub(super) fn get(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn get(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], _) = command.first()?;
     Ok(Reply::value(draft.get(key)))
 }
 
-pub(super) fn mget(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn mget(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(Reply::Array(command.args.iter().map(|key| Reply::value(draft.get(key))).collect()))
 }
 
-pub(super) fn strlen(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn strlen(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], _) = command.first()?;
     Ok(Reply::count(draft.get(key).unwrap_or_default().len()))
 }
 
-pub(super) fn getrange(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn getrange(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, first, last], _) = command.first()?;
     let (first, last, value) = (number(first)?, number(last)?, draft.get(key).unwrap_or_default());
     let length = value.len() as i64;
@@ -37,11 +37,11 @@ pub(super) fn getrange(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(Reply::Bulk(if is_empty { Bytes::new() } else { value.slice(range) }))
 }
 
-pub(super) fn exists(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn exists(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(Reply::count(command.args.iter().filter_map(|key| draft.get(key)).count()))
 }
 
-pub(super) fn kind(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn kind(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], _) = command.first()?;
     Ok(Reply::Status(draft.get(key).map_or("none", |_| "string")))
 }
@@ -71,7 +71,7 @@ fn choose<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), 
     if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax()) }
 }
 
-pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn set(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, value], options) = command.first()?;
     let (mut options, mut only, mut tells) = (options.iter(), None, false);
     let (mut unit, mut time) = (None, &[][..]);
@@ -103,18 +103,18 @@ pub(super) fn set(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(told.unwrap_or(OK))
 }
 
-pub(super) fn setex(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
+pub(in crate::redis) fn setex(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
     let ([key, time, value], _) = command.first()?;
     draft.set(key, value.clone(), Life::For(unit.positive(time, command)?));
     Ok(OK)
 }
 
-pub(super) fn mset(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn mset(draft: &mut Draft, command: &Command) -> Outcome {
     pairs(command)?.iter().for_each(|[key, value]| draft.set(key, value.clone(), Life::Forever));
     Ok(OK)
 }
 
-pub(super) fn msetnx(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn msetnx(draft: &mut Draft, command: &Command) -> Outcome {
     let are_absent = pairs(command)?.iter().all(|[key, _]| draft.get(key).is_none());
     if are_absent {
         mset(draft, command)?;
@@ -126,17 +126,17 @@ fn pairs(command: &Command) -> Result<&[[Bytes; 2]], Refusal> {
     if let (pairs, []) = command.args.as_chunks() { Ok(pairs) } else { Err(command.miscounted()) }
 }
 
-pub(super) fn getset(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn getset(draft: &mut Draft, command: &Command) -> Outcome {
     let before = get(draft, command);
     mset(draft, command).and(before)
 }
 
-pub(super) fn getdel(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn getdel(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], _) = command.first()?;
     Ok(Reply::value(draft.remove(key)))
 }
 
-pub(super) fn getex(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn getex(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], options) = command.first()?;
     let (mut options, mut unit, mut time) = (options.iter(), None, &[][..]);
     while let Some(option) = options.next() {
@@ -158,13 +158,13 @@ pub(super) fn getex(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(Reply::Bulk(value))
 }
 
-pub(super) fn append(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn append(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, tail], _) = command.first()?;
     let head = draft.get(key).unwrap_or_default();
     overwrite(draft, key, &head, head.len(), tail)
 }
 
-pub(super) fn setrange(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn setrange(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, offset, part], _) = command.first()?;
     let offset = usize::try_from(number(offset)?).map_err(|_| refusal("offset is out of range"))?;
     let old = draft.get(key).unwrap_or_default();
@@ -184,28 +184,28 @@ fn overwrite(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[
 }
 
 /// The signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
-pub(super) fn increment(command: &Command) -> Result<i64, Refusal> {
+pub(in crate::redis) fn increment(command: &Command) -> Result<i64, Refusal> {
     let by = command.args.get(1).map_or(Ok(1), |by| number(by))?;
     let by = if command.name.starts_with("DECR") { by.checked_neg() } else { Some(by) };
     by.ok_or_else(|| refusal("decrement would overflow"))
 }
 
-pub(super) fn overflow() -> Refusal {
+pub(in crate::redis) fn overflow() -> Refusal {
     refusal("increment or decrement would overflow")
 }
 
-pub(super) fn add(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn add(draft: &mut Draft, command: &Command) -> Outcome {
     let (([key], _), by) = (command.first()?, increment(command)?);
     let sum = draft.get(key).map_or(Ok(0), |value| number(&value))?.checked_add(by).ok_or_else(overflow)?;
     draft.set(key, sum.to_string().into(), Life::AsItIs);
     Ok(Reply::Integer(sum))
 }
 
-pub(super) fn del(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn del(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(Reply::count(command.args.iter().filter_map(|key| draft.remove(key)).count()))
 }
 
-pub(super) fn delex(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn delex(draft: &mut Draft, command: &Command) -> Outcome {
     match command.first()? {
         ([key], []) => remove_if(draft, key, Only::Present),
         ([key], [option, value]) if upper(option) == "IFEQ" => remove_if(draft, key, Only::Equal(value)),
@@ -214,7 +214,7 @@ pub(super) fn delex(draft: &mut Draft, command: &Command) -> Outcome {
     }
 }
 
-pub(super) fn delifeq(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn delifeq(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key, value], _) = command.first()?;
     remove_if(draft, key, Only::Equal(value))
 }
@@ -223,7 +223,7 @@ fn remove_if(draft: &mut Draft, key: &Bytes, only: Only<'_>) -> Outcome {
     Ok(Reply::count(only.is_met(draft.get(key)) && draft.remove(key).is_some()))
 }
 
-pub(super) fn rename(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn rename(draft: &mut Draft, command: &Command) -> Outcome {
     let ([from, to], _) = command.first()?;
     let value = draft.get(from).ok_or_else(|| refusal("no such key"))?;
     if from != to {
@@ -234,13 +234,13 @@ pub(super) fn rename(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(OK)
 }
 
-pub(super) fn renamenx(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn renamenx(draft: &mut Draft, command: &Command) -> Outcome {
     let ([from, to], _) = command.first()?;
     let is_taken = draft.get(from).and(draft.get(to)).is_some();
     if is_taken { Ok(Reply::Integer(0)) } else { rename(draft, command).map(|_| Reply::Integer(1)) }
 }
 
-pub(super) fn copy(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn copy(draft: &mut Draft, command: &Command) -> Outcome {
     let ([from, to], options) = command.first()?;
     let (mut options, mut replaces) = (options.iter(), false);
     while let Some(option) = options.next() {
@@ -261,7 +261,7 @@ pub(super) fn copy(draft: &mut Draft, command: &Command) -> Outcome {
     Ok(Reply::Integer(1))
 }
 
-pub(super) fn expire(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
+pub(in crate::redis) fn expire(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
     const OPTIONS: [&str; 4] = ["NX", "XX", "GT", "LT"];
     let ([key, time], options) = command.first()?;
     let options: Vec<String> = options.iter().map(|option| upper(option)).collect();
@@ -286,14 +286,14 @@ pub(super) fn expire(draft: &mut Draft, command: &Command, unit: Unit) -> Outcom
     Ok(Reply::Integer(1))
 }
 
-pub(super) fn persist(draft: &mut Draft, command: &Command) -> Outcome {
+pub(in crate::redis) fn persist(draft: &mut Draft, command: &Command) -> Outcome {
     let ([key], _) = command.first()?;
     let Some(value) = draft.left(key).and(draft.get(key)) else { return Ok(Reply::Integer(0)) };
     draft.set(key, value, Life::Forever);
     Ok(Reply::Integer(1))
 }
 
-pub(super) fn ttl(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
+pub(in crate::redis) fn ttl(draft: &mut Draft, command: &Command, unit: Unit) -> Outcome {
     let ([key], _) = command.first()?;
     Ok(match (draft.get(key), draft.left(key)) {
         (None, _) => Reply::Integer(-2),

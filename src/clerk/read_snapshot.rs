@@ -7,7 +7,7 @@ use bytes::Bytes;
 use super::error::{Error, Limit, Result};
 use super::machine::CLOSE_TIMEOUT;
 use super::pairs::{Pairs, Source};
-use super::transactions::{check_read_size, values_too_long};
+use super::transaction::calls::{check_read_size, values_too_long};
 use super::{Clerk, Reads, copy, random, unexpected};
 use crate::kv::{
     Keys, Page, ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey,

@@ -3,22 +3,22 @@
 
 use std::net::SocketAddr;
 
-use super::commands::Command;
-use super::resp::{Outcome, Refusal, Reply, refusal, upper};
 use crate::Address;
+use crate::redis::commands::Command;
+use crate::redis::resp::{Outcome, Refusal, Reply, refusal, upper};
 
 /// The name of the one master.
 const MASTER: &str = "raftmap";
 
 /// The host and port at which a client reaches this listener.
 #[derive(Clone, Debug)]
-pub(super) struct Endpoint {
+pub(in crate::redis) struct Endpoint {
     host: String,
     port: u16,
 }
 
 impl Endpoint {
-    pub(super) fn of(address: &Address) -> Option<Self> {
+    pub(in crate::redis) fn of(address: &Address) -> Option<Self> {
         let (host, port) = address.as_str().rsplit_once(':')?;
         Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
     }
@@ -31,7 +31,7 @@ impl From<SocketAddr> for Endpoint {
 }
 
 /// Without a quorum, each reply is the one that makes clients ask their next sentinel.
-pub(super) fn sentinel(command: &Command, own: &Endpoint, quorum: Result<(), Refusal>) -> Outcome {
+pub(in crate::redis) fn sentinel(command: &Command, own: &Endpoint, quorum: Result<(), Refusal>) -> Outcome {
     let ([verb], words) = command.first()?;
     match (upper(verb).as_str(), words) {
         ("GET-MASTER-ADDR-BY-NAME", [name]) if name == MASTER && quorum.is_ok() => {

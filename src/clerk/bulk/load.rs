@@ -7,8 +7,8 @@ use std::fmt;
 
 use bytes::{Bytes, BytesMut};
 
-use super::Clerk;
-use super::error::{Error, Result};
+use crate::clerk::Clerk;
+use crate::clerk::error::{Error, Result};
 use crate::kv::{PARTS_MAX, Step, Transaction, VALUE_BYTES_MAX};
 
 /// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
@@ -63,7 +63,7 @@ pub struct LoadError<E = Infallible, P = (Bytes, Bytes)> {
     /// The pairs that were taken from the iterator after those, in order: at most 1,024.
     pub unstored: Vec<P>,
     /// So many of `unstored`, from the first on, may be stored after all, as after [`Error::Unknown`]. Resolve or drop its
-    /// [`Pending`](super::Pending) before loading them again.
+    /// [`Pending`](crate::clerk::Pending) before loading them again.
     pub in_doubt: usize,
     /// Why the load ended.
     pub cause: LoadCause<E>,
@@ -291,6 +291,6 @@ fn length((key, value): &(Bytes, Bytes)) -> usize {
 }
 
 /// Whether a write that ended with `error` may have been applied.
-pub(super) fn is_in_doubt(error: &Error) -> bool {
+pub(in crate::clerk) fn is_in_doubt(error: &Error) -> bool {
     matches!(error, Error::Unknown(_) | Error::SessionExpired)
 }

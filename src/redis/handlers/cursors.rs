@@ -6,13 +6,13 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use super::resp::integer;
+use crate::redis::resp::integer;
 
 /// The most unused cursors, and separately the most used ones. Beyond it the oldest is forgotten.
 const CURSORS_MAX: usize = 4_096;
 
 /// The cursors of one listener.
-pub(super) struct Cursors(Mutex<Known>);
+pub(in crate::redis) struct Cursors(Mutex<Known>);
 
 struct Known {
     last: i64,
@@ -25,19 +25,19 @@ struct Known {
 impl Cursors {
     /// Numbering starts at random, so that another node's cursor is rejected. Cursors fit in 53 bits, which every language can
     /// represent.
-    pub(super) fn new() -> Self {
+    pub(in crate::redis) fn new() -> Self {
         let last = (RandomState::new().hash_one(()) >> 12) as i64;
         Self(Mutex::new(Known { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
     }
 
-    pub(super) fn add(&self, after: Bytes) -> i64 {
+    pub(in crate::redis) fn add(&self, after: Bytes) -> i64 {
         let known = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.last += 1;
         remember(&mut known.unused, known.last, after);
         known.last
     }
 
-    pub(super) fn find(&self, cursor: &[u8]) -> Option<Bytes> {
+    pub(in crate::redis) fn find(&self, cursor: &[u8]) -> Option<Bytes> {
         let (known, cursor) = (&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), integer(cursor)?);
         let after = known.unused.remove(&cursor).or_else(|| known.used.remove(&cursor))?;
         remember(&mut known.used, cursor, after.clone());

@@ -7,14 +7,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::error::{Error, Result};
 use super::load::is_in_doubt;
-use super::machine::{CallId, Ending};
-use super::writes::written;
-use super::{Clerk, Forget, copy};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::machine::{CallId, Ending};
+use crate::clerk::writes::written;
+use crate::clerk::{Clerk, Forget, copy};
 
 /// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
-const IN_FLIGHT_MAX: (usize, usize) = (super::WINDOW as usize / 2, 4 << 20);
+const IN_FLIGHT_MAX: (usize, usize) = (crate::clerk::WINDOW as usize / 2, 4 << 20);
 
 /// A [`Clerk::put_many`] in which a put failed.
 #[derive(Debug)]

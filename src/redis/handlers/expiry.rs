@@ -3,12 +3,12 @@
 
 use std::time::{Duration, UNIX_EPOCH};
 
-use super::commands::Command;
-use super::resp::{Outcome, Refusal, Reply, number, refusal};
+use crate::redis::commands::Command;
+use crate::redis::resp::{Outcome, Refusal, Reply, number, refusal};
 
 /// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Unit {
+pub(in crate::redis) enum Unit {
     Ex,
     Px,
     ExAt,
@@ -16,7 +16,7 @@ pub(super) enum Unit {
 }
 
 impl Unit {
-    pub(super) fn named(option: &str) -> Option<Self> {
+    pub(in crate::redis) fn named(option: &str) -> Option<Self> {
         let all = [("EX", Self::Ex), ("PX", Self::Px), ("EXAT", Self::ExAt), ("PXAT", Self::PxAt)];
         all.into_iter().find(|(name, _)| *name == option).map(|(_, unit)| unit)
     }
@@ -29,7 +29,7 @@ impl Unit {
     }
 
     /// The duration until `time`, or zero if it has passed.
-    pub(super) fn until(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
+    pub(in crate::redis) fn until(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
         let now = i64::try_from(now().as_millis()).unwrap_or(i64::MAX);
         let from = match self {
             Self::Ex | Self::Px => now,
@@ -42,7 +42,7 @@ impl Unit {
     }
 
     /// The inverse of `until`, rounded to the unit.
-    pub(super) fn express(self, left: Duration) -> u128 {
+    pub(in crate::redis) fn express(self, left: Duration) -> u128 {
         let time = match self {
             Self::Ex | Self::Px => left,
             Self::ExAt | Self::PxAt => now().saturating_add(left),
@@ -52,12 +52,12 @@ impl Unit {
     }
 
     /// Like `until`, but rejects a `time` that is not positive.
-    pub(super) fn positive(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
+    pub(in crate::redis) fn positive(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
         if number(time)? > 0 { self.until(time, command) } else { Err(invalid(command)) }
     }
 }
 
-pub(super) fn time(_: &Command) -> Outcome {
+pub(in crate::redis) fn time(_: &Command) -> Outcome {
     let now = now();
     let parts = [now.as_secs(), now.subsec_micros().into()];
     Ok(Reply::Array(parts.map(|part| Reply::text(part.to_string())).into()))

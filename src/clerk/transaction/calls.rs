@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::error::{Error, Result};
-use super::machine::{CallId, Machine};
-use super::reads::check_key_length;
-use super::{Clerk, Pending, Reads, unexpected};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::machine::{CallId, Machine};
+use crate::clerk::reads::check_key_length;
+use crate::clerk::{Clerk, Pending, Reads, unexpected};
 use crate::kv::{
     Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
     Wanted, WantedKey, pushed_key,
@@ -75,16 +75,16 @@ impl Clerk {
 
     /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal
     /// replaces it.
-    pub(super) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
+    pub(in crate::clerk) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
         self.resolving(Duration::ZERO).commit_by(Machine::renew, self.of_lease(transaction)).await
     }
 
     /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
-    pub(super) fn of_lease(&self, transaction: Transaction) -> Transaction {
+    pub(in crate::clerk) fn of_lease(&self, transaction: Transaction) -> Transaction {
         if self.is_private() { transaction.of_lease() } else { transaction }
     }
 
-    pub(super) async fn commit_by(
+    pub(in crate::clerk) async fn commit_by(
         &self,
         begin: impl FnOnce(&mut Machine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
@@ -147,14 +147,14 @@ impl Clerk {
     }
 
     /// A conditional read. Also returns the log index of the state that was read.
-    pub(super) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
+    pub(in crate::clerk) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
         self.check_select(&select)?;
         selected(self.read(Query::Select(select), self.reads).await?)
     }
 
     /// As [`select`](Self::select) from the leader's state, on a handle without a prefix. Also returns whether the read is
     /// linearizable: it is only if that costs nothing.
-    pub(super) async fn select_at_leader(&self, select: Select) -> Result<((u64, Selected), bool)> {
+    pub(in crate::clerk) async fn select_at_leader(&self, select: Select) -> Result<((u64, Selected), bool)> {
         self.check_select(&select)?;
         let query = Query::Select(select);
         check_key_length(query.longest_key())?;
@@ -210,7 +210,7 @@ impl Pending {
 }
 
 /// Refuses a read that would not fit into a request.
-pub(super) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
+pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
     if keys > PARTS_MAX || bytes > REQUEST_MAX {
         let words =
             format!("more than {PARTS_MAX} keys, or {REQUEST_MAX} bytes of them, cannot be read at once");
@@ -219,7 +219,7 @@ pub(super) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn values_too_long() -> Error {
+pub(in crate::clerk) fn values_too_long() -> Error {
     Error::TooLarge(format!("values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"))
 }
 
