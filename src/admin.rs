@@ -1,5 +1,6 @@
 //! Queries to a single server, leader or not (status, metrics, the digest of its map), and [`init`], which bootstraps a cluster.
 
+mod conversation;
 mod init;
 #[doc(hidden)]
 pub mod init_addresses;
@@ -10,23 +11,17 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use raftmap_net::ClientEndpoint;
-use tokio::sync::mpsc;
 
+pub(crate) use self::conversation::Conversation;
 pub use self::init::{InitError, Initialized, init, init_with_progress};
-use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
 use crate::clerk::error::{Error, Result};
-use crate::clerk::machine::servers::Cause;
 use crate::clerk::{Clerk, ConnectOptions};
 #[doc(hidden)]
 pub use crate::compat::in_admin::*;
-use crate::wire::WireError;
-use crate::wire::client::{Answer, Ask, Metrics, NodeCluster, NodeStatus, Request, Response};
+use crate::wire::client::{Answer, Ask, Metrics, NodeStatus};
 use crate::wire::cluster::ClusterInfo;
 use crate::wire::members::{Members, NodeInfo};
 use crate::wire::report::{NodeReport, Readiness};
-
-/// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
-const HANDSHAKES_MAX: u32 = 5;
 
 /// The status of the node at `server`.
 ///
@@ -174,71 +169,4 @@ async fn within<T>(timeout: Duration, conversation: impl Future<Output = Result<
         () = tokio::time::sleep(timeout) => Err(Error::NoAnswer { deadline: timeout }),
         answer = conversation => answer,
     }
-}
-
-/// Sequential requests to one server, each with its own timeout.
-pub(crate) struct Conversation {
-    server: SocketAddr,
-    timeout: Duration,
-    link: Link,
-    /// Dropping the connector closes its connections.
-    _connector: Connector,
-    answers: mpsc::UnboundedReceiver<Result<Response, WireError>>,
-    asked: u64,
-}
-
-impl Conversation {
-    pub(crate) async fn begin(
-        server: SocketAddr,
-        endpoint: ClientEndpoint,
-        timeout: Duration,
-    ) -> Result<Self> {
-        let (sender, answers) = mpsc::unbounded_channel();
-        let connector = Connector::new(endpoint);
-        let mut handshakes = 1;
-        let link = loop {
-            match connector.connect(server, timeout, Answers(sender.clone())).await {
-                Ok(link) => break link,
-                Err(failure) if failure.cause == Cause::Refusal && handshakes < HANDSHAKES_MAX => {
-                    handshakes += 1
-                }
-                Err(failure) => return Err(Error::Unreachable { server, why: failure.why }),
-            }
-        };
-        Ok(Self { server, timeout, link, _connector: connector, answers, asked: 0 })
-    }
-
-    /// Whether the server can decode the requests that version 0.3.0 added.
-    pub(crate) fn is_since_0_3(&self) -> bool {
-        self.link.info().cluster != NodeCluster::Untold
-    }
-
-    pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {
-        let unreachable = |why: String| Error::Unreachable { server: self.server, why };
-        self.asked += 1;
-        if self.link.send(Request { id: self.asked, body }) != Handed::Sent {
-            return Err(unreachable("connection closed".into()));
-        }
-        let answer = tokio::time::timeout(self.timeout, self.answers.recv()).await;
-        let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
-        let response = answer.ok_or_else(|| unreachable("connection closed".into()))?;
-        match response.map_err(|error| Error::Protocol(error.to_string()))? {
-            // A server responds with id 0 to a request that it cannot decode.
-            Response { id: 0, .. } => {
-                Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)))
-            }
-            response => response.body.map_err(Error::from),
-        }
-    }
-}
-
-/// Forwards responses to a channel, which closes when the connection ends and drops this listener.
-struct Answers(mpsc::UnboundedSender<Result<Response, WireError>>);
-
-impl Listener for Answers {
-    fn heard(&self, response: Result<Response, WireError>) {
-        let _gone = self.0.send(response);
-    }
-
-    fn ended(&self) {}
 }

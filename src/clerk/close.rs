@@ -30,6 +30,45 @@ impl Clerk {
         self.shared.is_forked()
     }
 
+    /// Whether retrying cannot help. Every retry loop of the client ends at such an error, and returns it.
+    pub(super) fn is_final(&self, error: &Error) -> bool {
+        match error {
+            Error::RuntimeEnded
+            | Error::Protocol(_)
+            | Error::TooLarge(_)
+            | Error::Unsupported(_)
+            | Error::Undone(_)
+            | Error::ReadOnly
+            | Error::NotAllowed
+            | Error::PermissionDenied { .. }
+            | Error::Connect(_)
+            | Error::Released
+            | Error::Forked
+            | Error::ClaimLost { .. }
+            | Error::SnapshotExpired
+            | Error::Unmet { .. }
+            | Error::NotSent
+            | Error::Unfinished(_)
+            | Error::Other(_)
+            | Error::ClusterChanged => true,
+            Error::NotConnected { .. } if self.shared.is_refused_by_all() => true,
+            Error::Unknown(_)
+            | Error::SessionExpired
+            | Error::NoAnswer { .. }
+            | Error::NotConnected { .. }
+            | Error::NoLeader
+            | Error::NotReady { .. }
+            | Error::LeaderUnreached { .. }
+            | Error::Unreachable { .. }
+            | Error::Busy(_)
+            | Error::NoSpace
+            | Error::QuotaExceeded { .. }
+            | Error::Contended
+            | Error::DeadlineExceeded { .. }
+            | Error::Stopped => self.shared.has_nobody(),
+        }
+    }
+
     /// Why a call or a task of this client has ended without a result.
     pub(super) fn why_gone(&self) -> Error {
         self.check_usable().err().unwrap_or(Error::RuntimeEnded)

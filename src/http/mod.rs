@@ -21,6 +21,7 @@
 mod absences;
 mod connections;
 mod history;
+mod members;
 mod routes;
 
 use std::io;

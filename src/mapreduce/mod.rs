@@ -54,6 +54,7 @@ mod sorted;
 mod sorter;
 mod status;
 mod store;
+mod submit;
 mod tasks;
 mod worker;
 
@@ -145,7 +146,7 @@ pub async fn run(
     workers: &Workers,
 ) -> Result<Progress, Error> {
     let (store, program) = (Store::new(clerk), program.into());
-    let record = job::begin(&store, job, &program).await?;
+    let record = submit::begin(&store, job, &program).await?;
     let (before, place) = (record.is_done(), Place::of(&job.name, &record));
     if before {
         check_results(&place, &record)?;
@@ -165,7 +166,7 @@ pub async fn join(
     workers: &Workers,
 ) -> Result<Progress, Error> {
     let store = Store::new(clerk);
-    let record = job::find(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
+    let record = submit::find(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     let (before, program) = (record.is_done(), program.into());
     if program.words() != (record.words.map.clone(), record.words.reduce.clone()) {
         return Err(Error::Refused(format!("the job `{name}` runs another program")));
@@ -193,7 +194,7 @@ async fn work(
     let record = match worked {
         Err(error @ (Error::Map(_) | Error::Stopped)) => return Err(error),
         // The worker that finishes a job deletes its files and keys, which causes errors in workers that are still running.
-        Err(error) => match job::find(&store, name).await {
+        Err(error) => match submit::find(&store, name).await {
             Ok(Some(found)) if found.value.run == run && found.value.is_done() => found.value,
             _ => return Err(error),
         },
@@ -209,7 +210,7 @@ async fn work(
 /// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
 pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
     let words =
-        job::find(&Store::new(clerk), name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value.words;
+        submit::find(&Store::new(clerk), name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value.words;
     match (words.map, words.reduce) {
         (Some(map), Some(reduce)) => Ok(Program::commands(map, reduce)),
         _ => Err(Error::Refused(format!(
@@ -241,7 +242,7 @@ mod tests {
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
         let (program, workers) = (Program::commands("cat", "uniq -c"), Workers::default());
-        let seen = job::begin(&Store::new(&node), &job, &program).await.unwrap();
+        let seen = submit::begin(&Store::new(&node), &job, &program).await.unwrap();
         run(&node, &job, program.clone(), &workers).await.unwrap();
         let late = work(Store::new(&node), "late", seen, program, &workers).await.unwrap();
         assert_eq!((late.stage, late.reduces.done, late.reduces.under_way), (Stage::Done, 10, 0));

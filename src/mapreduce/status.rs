@@ -1,10 +1,10 @@
 //! The status and progress of jobs.
 
 use super::error::Error;
-use super::job::{check_format, find};
 use super::layout::anew;
 use super::record::{Is, Kind, Record, State, Task, TaskId, all_jobs, job_name, task_number, tasks_of};
 use super::store::{Store, parse};
+use super::submit::{check_format, find};
 use super::tasks::{Tally, Tasks};
 use crate::{Clerk, Scan};
 

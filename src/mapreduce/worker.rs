@@ -19,7 +19,7 @@ use super::record::{
 };
 use super::store::{Store, parse};
 use super::tasks::Tasks;
-use super::{Progress, TRIES, Workers, job};
+use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
 
 /// The interval at which a worker polls the map.
@@ -210,7 +210,7 @@ impl Worker {
     }
 
     async fn read_job(&mut self) -> Result<(), Error> {
-        let found = job::find(&self.store, &self.name).await?;
+        let found = submit::find(&self.store, &self.name).await?;
         let record = found.map(|found| found.value).filter(|record| record.run == self.record.run);
         let record = record.ok_or_else(|| Error::NoJob(self.name.clone()))?;
         if record.words != self.record.words {
@@ -443,7 +443,7 @@ impl Worker {
     }
 
     async fn end(&mut self, state: State) -> Result<(), Error> {
-        let Some(found) = job::find(&self.store, &self.name).await? else {
+        let Some(found) = submit::find(&self.store, &self.name).await? else {
             return Err(Error::NoJob(self.name.clone()));
         };
         if found.value.run == self.record.run && found.value.state == State::Running {

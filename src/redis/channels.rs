@@ -13,7 +13,8 @@ use bytes::{Bytes, BytesMut};
 use super::commands::Command;
 use super::draft::Draft;
 use super::glob::Glob;
-use super::resp::{Outcome, Parser, Reply, Version, refusal};
+use super::reply::{Outcome, Reply, Version, refusal};
+use super::resp::Parser;
 
 pub(super) const KEY: &[u8] = b"__raftmap__:published";
 /// Watches read the history of changes, so delivery does not depend on this TTL.

@@ -11,7 +11,8 @@ use super::channels::{self, Topic};
 use super::draft::Draft;
 use super::handlers::expiry::{self, Unit};
 use super::handlers::{command_info, float, server_info, strings};
-use super::resp::{Outcome, Refusal, WORD_BYTES, number, refusal, upper};
+use super::reply::{Outcome, Refusal, refusal};
+use super::resp::{WORD_BYTES, number, upper};
 
 /// Applies a command to a draft. The command's arity has been checked.
 pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;

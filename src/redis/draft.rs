@@ -13,7 +13,7 @@ use super::channels;
 use super::commands::{Command, Kind};
 use super::database::Database;
 use super::handlers::server_info;
-use super::resp::{OK, Reply};
+use super::reply::{OK, Reply};
 use crate::{Condition, Error, Transaction, WithTtl};
 
 /// The most bytes that the commands of one draft may read and write in total.

@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::channels::{self, Audience, Topic};
 use super::glob::Glob;
-use super::resp::{Refusal, Reply, refusal};
+use super::reply::{Refusal, Reply, refusal};
 use crate::{Change, Clerk, Event, Keys, Watch};
 
 const BY_KEY: &[u8] = b"__keyspace@0__:";

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::resp::{Refusal, refusal};
+use super::reply::{Refusal, refusal};
 
 /// The longest pattern. Matching takes up to pattern length times key length steps.
 const BYTES_MAX: usize = 1_024;

@@ -16,7 +16,9 @@
 
 // | file               | purpose                                                   |
 // |--------------------|-----------------------------------------------------------|
-// | `resp`             | command parsing and reply encoding                        |
+// | `options`          | the listener's options and access control                 |
+// | `resp`             | command parsing                                           |
+// | `reply`            | replies and their encoding                                |
 // | `connection`       | one connection's I/O loop                                 |
 // | `connection_limit` | connection limits                                         |
 // | `session`          | per-connection state: login, pipelines, `WATCH`, `MULTI`  |
@@ -48,7 +50,9 @@ mod handlers;
 mod health;
 #[cfg(not(feature = "redis-scripts"))]
 mod no_scripts;
+mod options;
 mod queues;
+mod reply;
 #[doc(hidden)]
 pub mod resp;
 mod rounds;
@@ -59,13 +63,11 @@ mod store;
 
 use std::io;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap_net::identity::tcp::{TcpTls, TcpTlsError, keep_alive};
-use raftmap_net::is_loopback;
+use raftmap_net::identity::tcp::keep_alive;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
@@ -76,82 +78,21 @@ use self::handlers::sentinel::Endpoint;
 use self::health::Health;
 #[cfg(not(feature = "redis-scripts"))]
 use self::no_scripts::Scripts;
+use self::options::Access;
+pub use self::options::{ListenError, Options};
 #[cfg(feature = "redis-scripts")]
 use self::scripts::Scripts;
 use self::session::Session;
 use self::store::Store;
-use crate::{Address, Clerk};
+use crate::Clerk;
 
 /// The timeout of the TLS handshake, and separately of authentication.
 const LOGIN: Duration = Duration::from_secs(10);
 /// The backoff after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// The listener's address and access control. A non-loopback address requires TLS, plus a password or client certificates.
-#[derive(Clone, Debug)]
-#[non_exhaustive]
-pub struct Options {
-    /// A TCP address.
-    pub address: SocketAddr,
-    /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA (mTLS).
-    pub tls: Option<PathBuf>,
-    /// A file whose first line is the password of the user `default`.
-    pub password_file: Option<PathBuf>,
-    /// The key prefix of each database, from database 0: up to 16, none of which begins with another. Clients neither see nor
-    /// flush other keys. Empty by default: database 0 is the only one, and has all keys.
-    pub prefixes: Vec<String>,
-    /// The address that `SENTINEL` gives to clients. By default, the one at which their connection arrived.
-    pub advertise: Option<Address>,
-    /// Whether clients may run Lua scripts. True by default.
-    #[cfg(feature = "redis-scripts")]
-    pub scripts: bool,
-    /// For tests on busy machines: the time for a command. Its scripts get a third of that as processor time.
-    #[doc(hidden)]
-    pub deadline: Duration,
-}
-
 /// A longer time for a command counts as this one, which an `Instant` can hold.
 const DEADLINE_MAX: Duration = Duration::from_secs(365 * 86_400);
-
-/// Why the listener could not start.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ListenError {
-    /// Any host that reaches the address could read and change the whole map. Configure TLS, and a password or a client CA.
-    #[error(
-        "{address} is not on loopback: the Redis protocol needs TLS there, and a password file or a ca.pem for clients"
-    )]
-    Unprotected {
-        /// The requested address.
-        address: SocketAddr,
-    },
-    /// The TLS files cannot be loaded.
-    #[error(transparent)]
-    Tls(#[from] TcpTlsError),
-    /// The password file cannot be read, or its first line is not a valid password.
-    #[error("cannot read a password from {}", path.display())]
-    Password {
-        /// The file.
-        path: PathBuf,
-        /// The cause.
-        source: io::Error,
-    },
-    /// [`Options::prefixes`] has too many prefixes, an empty or overlong one, or two that overlap.
-    #[error("invalid prefixes for the Redis databases: {why}")]
-    #[non_exhaustive]
-    Prefixes {
-        /// The rule that they break.
-        why: String,
-    },
-    /// The address cannot be bound. Choose another one, or stop the process that uses it.
-    #[error("cannot listen for Redis clients on {address}")]
-    Bind {
-        /// The requested address.
-        address: SocketAddr,
-        /// The cause.
-        source: io::Error,
-    },
-}
 
 /// Serves clients until it is dropped.
 #[derive(Debug)]
@@ -159,12 +100,6 @@ pub enum ListenError {
 pub struct Listener {
     address: SocketAddr,
     task: JoinHandle<()>,
-}
-
-struct Access {
-    tls: Option<TcpTls>,
-    /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
-    password: Option<[blake3::Hash; 2]>,
 }
 
 /// What all connections share.
@@ -175,53 +110,6 @@ struct Server {
     cursors: Cursors,
     health: Health,
     advertised: Option<Endpoint>,
-}
-
-impl Options {
-    /// Options without TLS or a password: any client that reaches `address` has full access.
-    pub fn new(address: SocketAddr) -> Self {
-        Self {
-            address,
-            tls: None,
-            password_file: None,
-            prefixes: Vec::new(),
-            advertise: None,
-            #[cfg(feature = "redis-scripts")]
-            scripts: true,
-            deadline: store::DEADLINE,
-        }
-    }
-
-    /// Checks the options and reads their files, without binding the address.
-    ///
-    /// # Errors
-    /// As [`listen`].
-    pub fn validate(&self) -> Result<(), ListenError> {
-        Database::all(&self.prefixes).and(self.access()).map(drop)
-    }
-
-    fn access(&self) -> Result<Access, ListenError> {
-        let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
-        let read = |path: &Path| {
-            password(path).map_err(|source| ListenError::Password { path: path.into(), source })
-        };
-        let password = self.password_file.as_deref().map(read).transpose()?;
-        let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
-        match is_protected || is_loopback(self.address) {
-            true => Ok(Access { tls, password }),
-            false => Err(ListenError::Unprotected { address: self.address }),
-        }
-    }
-}
-
-fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
-    let text = io::read_to_string(io::Read::take(std::fs::File::open(path)?, 4_096))?;
-    match text.trim_start_matches('\u{feff}').lines().next() {
-        Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
-            Ok([line, line.trim()].map(|word| blake3::hash(word.as_bytes())))
-        }
-        Some(_) | None => Err(io::Error::other("its first line must have 1 to 1,024 bytes")),
-    }
 }
 
 /// Serves the keys of `clerk` on the current Tokio runtime: all of a node's keys, or those [`within`](Clerk::within) a prefix.

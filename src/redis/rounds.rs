@@ -14,7 +14,7 @@ use super::commands::{Command, Kind};
 use super::database::Database;
 use super::draft::{Draft, Evaluate};
 use super::queues::{QueueId, Queues};
-use super::resp::Reply;
+use super::reply::Reply;
 use crate::{Clerk, Error, Result, Transacted, Turn};
 
 /// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.

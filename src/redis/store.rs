@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use super::commands::{Command, Kind};
 use super::database::Database;
 use super::handlers::strings::{increment, overflow};
-use super::resp::{OK, Outcome, Refusal, Reply, no_number, refusal};
+use super::reply::{OK, Outcome, Refusal, Reply, no_number, refusal};
 use super::rounds::Rounds;
 use super::{Scripts, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads};

@@ -102,7 +102,7 @@ pub(crate) const ARROWS: &[(&str, &[&str])] = &[
         ],
     ),
     ("src/local.rs", &["crate::local", "crate::config", "crate::node"]),
-    ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_storage::types"]),
+    ("src/admin", &["crate::admin", "crate::clerk", "crate::wire", "raftmap_net", "raftmap_storage::types"]),
     ("src/admin.rs", &["crate::admin", "crate::clerk", "crate::compat", "crate::wire", "raftmap_net"]),
     (
         "src/backup",

@@ -8,7 +8,7 @@ use tokio::sync::Notify;
 use super::queue::Line;
 use crate::clerk::error::Result;
 use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::stream::PAUSE;
+use crate::clerk::watch::poll::PAUSE;
 use crate::clerk::{Clerk, Reads, copy};
 use crate::kv::Versioned;
 

@@ -4,11 +4,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::keeper::{Held, Lease};
+use super::held::Held;
+use super::keeper::Lease;
 use super::queue::{Line, Place, Turn};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::stream::PAUSE;
+use crate::clerk::watch::poll::PAUSE;
 use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected};
 use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
 use crate::wire::client::{Answer, Query};

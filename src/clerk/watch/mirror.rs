@@ -9,7 +9,8 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 
 use super::cursor::{MirrorState, Update, View};
-use super::stream::{Feed, WAIT_MS};
+use super::feed::Feed;
+use super::poll::WAIT_MS;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads};

@@ -14,7 +14,8 @@ use crate::kv::layers::Layers;
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
-use crate::kv::store::pairs::{Builder, Pairs};
+use crate::kv::store::builder::Builder;
+use crate::kv::store::pairs::Pairs;
 use crate::kv::store::ttl::Ttls;
 use crate::kv::transaction::PARTS_MAX;
 

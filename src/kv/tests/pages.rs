@@ -6,8 +6,9 @@ use std::ops::Bound;
 use raftmap_storage::random::SplitMix64;
 
 use super::*;
+use crate::kv::store::builder::Builder;
 use crate::kv::store::page::PAGE_BYTES;
-use crate::kv::store::pairs::{Builder, Pairs};
+use crate::kv::store::pairs::Pairs;
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 

@@ -3,7 +3,8 @@
 use bytes::Bytes;
 
 use crate::redis::commands::{Command, KeysAt, Kind, Row, TABLE, row};
-use crate::redis::resp::{Outcome, Reply, refusal, upper};
+use crate::redis::reply::{Outcome, Reply, refusal};
+use crate::redis::resp::upper;
 
 pub(in crate::redis) fn command(command: &Command) -> Outcome {
     let verb = command.args.first().map_or("INFO".into(), |verb| upper(verb));

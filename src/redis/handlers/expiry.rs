@@ -4,7 +4,8 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::redis::commands::Command;
-use crate::redis::resp::{Outcome, Refusal, Reply, number, refusal};
+use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
+use crate::redis::resp::number;
 
 /// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -3,7 +3,7 @@
 
 use crate::redis::commands::Command;
 use crate::redis::draft::{Draft, Life};
-use crate::redis::resp::{Outcome, Refusal, Reply, refusal};
+use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
 
 const DECIMALS: usize = 17;
 const ONE: u128 = 10_u128.pow(DECIMALS as u32);

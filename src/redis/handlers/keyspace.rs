@@ -4,7 +4,8 @@ use super::cursors::Cursors;
 use crate::redis::channels;
 use crate::redis::commands::Command;
 use crate::redis::glob::Glob;
-use crate::redis::resp::{OK, Outcome, Reply, number, refusal, syntax, upper};
+use crate::redis::reply::{OK, Outcome, Reply, refusal, syntax};
+use crate::redis::resp::{number, upper};
 use crate::redis::store::halfway;
 use crate::{Clerk, Keys, Page, Scan};
 

@@ -5,7 +5,8 @@ use std::net::SocketAddr;
 
 use crate::Address;
 use crate::redis::commands::Command;
-use crate::redis::resp::{Outcome, Refusal, Reply, refusal, upper};
+use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
+use crate::redis::resp::upper;
 
 /// The name of the one master.
 const MASTER: &str = "raftmap";

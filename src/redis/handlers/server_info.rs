@@ -3,7 +3,8 @@
 use super::keyspace;
 use crate::redis::commands::Command;
 use crate::redis::glob::Glob;
-use crate::redis::resp::{Outcome, Reply, Version, refusal, upper};
+use crate::redis::reply::{Outcome, Reply, Version, refusal};
+use crate::redis::resp::upper;
 use crate::redis::store::Store;
 
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.

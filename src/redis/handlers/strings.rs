@@ -8,7 +8,8 @@ use bytes::Bytes;
 use super::expiry::Unit;
 use crate::redis::commands::Command;
 use crate::redis::draft::{Draft, Life};
-use crate::redis::resp::{OK, Outcome, Refusal, Reply, number, refusal, syntax, upper};
+use crate::redis::reply::{OK, Outcome, Refusal, Reply, refusal, syntax};
+use crate::redis::resp::{number, upper};
 
 /// The largest value that any cluster allows.
 const VALUE_MAX: usize = 1 << 20;

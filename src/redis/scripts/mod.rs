@@ -30,7 +30,8 @@ use self::sandbox::{Call, Sandbox};
 use super::Options;
 use super::commands::{Command, Kind};
 use super::draft::{Draft, Evaluate};
-use super::resp::{OK, Outcome, Refusal, Reply, refusal, upper};
+use super::reply::{OK, Outcome, Refusal, Reply, refusal};
+use super::resp::upper;
 use crate::Error;
 
 /// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.

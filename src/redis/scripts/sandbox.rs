@@ -18,7 +18,7 @@ use super::pattern::{Capture, Failure, Matcher};
 use super::values::{self, Reader};
 use crate::redis::commands::{Command, Kind};
 use crate::redis::draft::Draft;
-use crate::redis::resp::{Outcome, Refusal, Reply, refusal};
+use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
 
 /// The memory of one state, including garbage that has not been collected yet.
 pub(super) const MEMORY_MAX: usize = 32 << 20;

@@ -6,7 +6,8 @@ use mlua::prelude::{Lua, LuaResult, LuaString, LuaTable, LuaValue};
 
 use super::budget::{Budget, STEP_BYTES, Stopped};
 use crate::redis::draft::Draft;
-use crate::redis::resp::{Refusal, Reply, WORD_BYTES};
+use crate::redis::reply::{Refusal, Reply};
+use crate::redis::resp::WORD_BYTES;
 
 /// The deepest nesting of tables in a script's reply.
 const DEPTH_MAX: usize = 32;

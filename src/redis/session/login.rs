@@ -5,7 +5,8 @@ use bytes::Bytes;
 use super::{Session, Standing};
 use crate::redis::commands::Command;
 use crate::redis::handlers::server_info;
-use crate::redis::resp::{OK, Outcome, Refusal, Reply, Version, refusal, syntax, upper};
+use crate::redis::reply::{OK, Outcome, Refusal, Reply, Version, refusal, syntax};
+use crate::redis::resp::upper;
 
 impl Session {
     pub(super) fn auth(&mut self, words: &[Bytes]) -> Outcome {

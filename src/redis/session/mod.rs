@@ -17,7 +17,8 @@ use super::commands::{Command, Kind};
 use super::events::Subscriptions;
 use super::handlers::sentinel::{Endpoint, sentinel};
 use super::handlers::{keyspace, server_info};
-use super::resp::{OK, Outcome, Refusal, Reply, Version, number, refusal};
+use super::reply::{OK, Outcome, Refusal, Reply, Version, refusal};
+use super::resp::number;
 use super::store::{Store, Watched};
 
 /// The size limit of one command, and of all commands queued by `MULTI`.

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{COMMAND_BYTES_MAX, Session};
 use crate::redis::commands::{Command, Kind};
 use crate::redis::handlers::server_info;
-use crate::redis::resp::{OK, Outcome, Refusal, Reply, refusal};
+use crate::redis::reply::{OK, Outcome, Refusal, Reply, refusal};
 use crate::redis::store::Watched;
 
 const WATCHED_MAX: usize = 512;

@@ -9,7 +9,8 @@ use tokio::time::Instant;
 use super::{COMMAND_BYTES_MAX, STRANGER_BYTES_MAX, Session};
 use crate::Error;
 use crate::redis::commands::Command;
-use crate::redis::resp::{Parser, Refusal, Reply, refusal};
+use crate::redis::reply::{Refusal, Reply, refusal};
+use crate::redis::resp::Parser;
 use crate::redis::rounds::COMMIT_LEAST;
 use crate::redis::store::{DEADLINE, Store};
 

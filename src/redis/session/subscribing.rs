@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Session;
 use crate::redis::channels::Topic;
 use crate::redis::events::{Missed, Published};
-use crate::redis::resp::{Refusal, refusal};
+use crate::redis::reply::{Refusal, refusal};
 
 /// What a subscriber's watches get beyond a command's time. Beside many writes, they may have to sit out a long poll of 5 s.
 const CATCH_UP: Duration = Duration::from_secs(6);

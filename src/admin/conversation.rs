@@ -1,0 +1,83 @@
+//! A connection to one server for a series of requests, without the retries and redirects of a client.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use raftmap_net::ClientEndpoint;
+use tokio::sync::mpsc;
+
+use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
+use crate::clerk::error::{Error, Result};
+use crate::clerk::machine::servers::Cause;
+use crate::wire::WireError;
+use crate::wire::client::{Answer, Ask, NodeCluster, Request, Response};
+
+/// Handshake attempts before a refusal counts as final. A busy server also aborts a handshake that takes too long.
+const HANDSHAKES_MAX: u32 = 5;
+
+/// Sequential requests to one server, each with its own timeout.
+pub(crate) struct Conversation {
+    server: SocketAddr,
+    timeout: Duration,
+    link: Link,
+    /// Dropping the connector closes its connections.
+    _connector: Connector,
+    answers: mpsc::UnboundedReceiver<Result<Response, WireError>>,
+    asked: u64,
+}
+
+impl Conversation {
+    pub(crate) async fn begin(
+        server: SocketAddr,
+        endpoint: ClientEndpoint,
+        timeout: Duration,
+    ) -> Result<Self> {
+        let (sender, answers) = mpsc::unbounded_channel();
+        let connector = Connector::new(endpoint);
+        let mut handshakes = 1;
+        let link = loop {
+            match connector.connect(server, timeout, Answers(sender.clone())).await {
+                Ok(link) => break link,
+                Err(failure) if failure.cause == Cause::Refusal && handshakes < HANDSHAKES_MAX => {
+                    handshakes += 1
+                }
+                Err(failure) => return Err(Error::Unreachable { server, why: failure.why }),
+            }
+        };
+        Ok(Self { server, timeout, link, _connector: connector, answers, asked: 0 })
+    }
+
+    /// Whether the server can decode the requests that version 0.3.0 added.
+    pub(crate) fn is_since_0_3(&self) -> bool {
+        self.link.info().cluster != NodeCluster::Untold
+    }
+
+    pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {
+        let unreachable = |why: String| Error::Unreachable { server: self.server, why };
+        self.asked += 1;
+        if self.link.send(Request { id: self.asked, body }) != Handed::Sent {
+            return Err(unreachable("connection closed".into()));
+        }
+        let answer = tokio::time::timeout(self.timeout, self.answers.recv()).await;
+        let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
+        let response = answer.ok_or_else(|| unreachable("connection closed".into()))?;
+        match response.map_err(|error| Error::Protocol(error.to_string()))? {
+            // A server responds with id 0 to a request that it cannot decode.
+            Response { id: 0, .. } => {
+                Err(Error::Unsupported(format!("{} is too old, upgrade it", self.server)))
+            }
+            response => response.body.map_err(Error::from),
+        }
+    }
+}
+
+/// Forwards responses to a channel, which closes when the connection ends and drops this listener.
+struct Answers(mpsc::UnboundedSender<Result<Response, WireError>>);
+
+impl Listener for Answers {
+    fn heard(&self, response: Result<Response, WireError>) {
+        let _gone = self.0.send(response);
+    }
+
+    fn ended(&self) {}
+}

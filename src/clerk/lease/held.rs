@@ -1,0 +1,211 @@
+//! One key that a lease renews: how long it is sure to exist, when it is lost, and its removal.
+
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::task::JoinHandle;
+
+use super::keeper::Keeper;
+use super::queue::{Place, sure_until};
+use crate::clerk::Clerk;
+use crate::clerk::clock;
+use crate::clerk::error::{Error, Result};
+use crate::clerk::fork::ProcessBound;
+use crate::clerk::watch::cursor::Cursor;
+use crate::clerk::watch::feed::Task;
+use crate::clerk::watch::poll::PAUSE;
+use crate::kv::Transacted;
+
+/// The longest interval between checks of the clock, which may have jumped during a system suspend.
+const LOOK: Duration = Duration::from_secs(1);
+
+/// What is known about a key, for all who wait for its end.
+#[derive(Debug)]
+pub(super) struct Sure(ProcessBound<watch::Sender<Validity>>);
+
+#[derive(Clone, Copy, Debug)]
+struct Validity {
+    /// The key does not expire before this time, by [`clock::now`]. Zero once this lease has removed it.
+    until: Duration,
+    /// The key is gone, changed or released, which is final.
+    has_ended: bool,
+}
+
+/// A key that the lease renews. Dropping this removes the key.
+#[derive(Debug)]
+pub(in crate::clerk) struct Held {
+    pub(super) keeper: Arc<Keeper>,
+    /// Bound to the cluster that has the key.
+    pub(in crate::clerk) clerk: Clerk,
+    pub(in crate::clerk) place: Place,
+    sure: Arc<Sure>,
+    /// Watches the key, from the first call of [`Held::lost`] on.
+    watch: ProcessBound<OnceLock<Task>>,
+}
+
+impl Sure {
+    /// For a key whose insert was first sent at `sent`.
+    pub(super) fn new(sent: Duration, ttl: Duration) -> Self {
+        let validity = Validity { until: sure_until(sent, ttl), has_ended: false };
+        Self(ProcessBound::new(watch::Sender::new(validity)))
+    }
+
+    /// Extends the validity of a key that is not gone. A late response never shortens it.
+    pub(super) fn renewed(&self, sent: Duration, ttl: Duration) {
+        // No wake-up is needed: waiters check again when the previous validity ends.
+        self.0.send_if_modified(|validity| {
+            if !validity.has_ended {
+                validity.until = validity.until.max(sure_until(sent, ttl));
+            }
+            false
+        });
+    }
+
+    pub(super) fn end(&self) {
+        self.0.send_modify(|validity| validity.has_ended = true);
+    }
+
+    fn removed(&self) {
+        self.0.send_replace(Validity { until: Duration::ZERO, has_ended: true });
+    }
+
+    fn left(&self) -> Duration {
+        let Validity { until, has_ended } = *self.0.borrow();
+        if has_ended { Duration::ZERO } else { until.saturating_sub(clock::now()) }
+    }
+
+    /// Whether the key may have expired or was removed, so that a later holder may have stored it again.
+    fn has_run_out(&self) -> bool {
+        self.0.borrow().until <= clock::now()
+    }
+
+    /// Marks the key as lost as soon as another client removes or replaces it.
+    async fn watch(self: Arc<Self>, clerk: Clerk, place: Place) {
+        let is_gone = async || {
+            let (after, found) = clerk.get_with_index(&place.key).await?;
+            if found.is_none_or(|found| found.version != place.version) {
+                return Ok(true);
+            }
+            clerk.changes_after(Cursor { keys: place.alone(), after }).await.map(|()| false)
+        };
+        loop {
+            match is_gone().await {
+                Ok(true) => return self.end(),
+                Ok(false) => {}
+                Err(error) if clerk.is_final(&error) => return,
+                Err(_) => tokio::time::sleep(PAUSE).await,
+            }
+        }
+    }
+}
+
+impl Held {
+    pub(super) fn new(keeper: Arc<Keeper>, clerk: Clerk, place: Place, sure: Arc<Sure>) -> Self {
+        Self { keeper, clerk, place, sure, watch: ProcessBound::new(OnceLock::new()) }
+    }
+
+    pub(in crate::clerk) fn is_sure(&self) -> bool {
+        !self.left().is_zero()
+    }
+
+    /// Whether the client has left the cluster that has the key.
+    pub(in crate::clerk) fn is_left_behind(&self) -> bool {
+        self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
+    }
+
+    /// How much longer the key is guaranteed to exist.
+    pub(in crate::clerk) fn left(&self) -> Duration {
+        if self.clerk.check_usable().is_err() || self.is_left_behind() {
+            Duration::ZERO
+        } else {
+            self.sure.left()
+        }
+    }
+
+    /// Stops renewing the key. Returns false if that had stopped already, as it has for all keys of a closed client.
+    pub(super) fn forget(&self) -> bool {
+        if self.clerk.check_usable().is_err() {
+            return false;
+        }
+        let kept = (self.clerk.cluster_changes(), self.place.clone());
+        self.keeper.kept().remove(&kept).is_some()
+    }
+
+    /// Returns when the key may be gone.
+    pub(in crate::clerk) async fn lost(&self) {
+        if !self.is_sure() {
+            return;
+        }
+        let watch = || self.sure.clone().watch(self.clerk.clone(), self.place.clone());
+        self.watch.get_or_init(|| Task(self.keeper.runtime.spawn(watch())));
+        self.expired().await;
+    }
+
+    /// As `lost`, without starting a watch. Polls often, because timers do not advance during system suspend.
+    pub(in crate::clerk) async fn expired(&self) {
+        let mut sure = self.sure.0.subscribe();
+        loop {
+            let left = self.left();
+            if left.is_zero() {
+                return;
+            }
+            tokio::select! {
+                _ended = sure.changed() => {}
+                () = self.clerk.shared.closed() => {}
+                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LOOK)) => {}
+            }
+        }
+    }
+
+    /// Removes the key, and returns once it is gone. The removal goes on if this future is dropped.
+    pub(in crate::clerk) async fn release(&self) -> Result<()> {
+        self.clerk.check_usable()?;
+        let runtime = Handle::try_current().unwrap_or_else(|_| self.keeper.runtime.clone());
+        self.remove_on(&runtime).await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
+    }
+
+    fn remove_on(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
+        let (removal, under_way) = (self.remove(), self.keeper.under_way.clone().try_read_owned());
+        runtime.spawn(async move {
+            let removed = removal.await;
+            drop(under_way);
+            removed
+        })
+    }
+
+    /// Stops renewing the key at once. The future removes it.
+    pub(super) fn remove(&self) -> impl Future<Output = Result<()>> + use<> {
+        self.forget();
+        self.sure.end();
+        let (clerk, place, sure, ttl) =
+            (self.clerk.clone(), self.place.clone(), self.sure.clone(), self.keeper.ttl);
+        async move {
+            let transacted = match clerk.commit(place.leave()).await {
+                Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
+                transacted => transacted?,
+            };
+            // A put takes a key over, and clears its TTL. Any other write leaves behind a key that nobody holds.
+            if let Transacted::Unmet { current: current @ 1.., .. } = transacted
+                && !sure.has_run_out()
+                && clerk.get_with_ttl([&place.key]).await?.iter().flatten().any(|found| found.left.is_some())
+            {
+                return Err(Error::ClaimLost { current });
+            }
+            sure.removed();
+            Ok(())
+        }
+    }
+}
+
+impl Drop for Held {
+    /// Removes the key in the background. If that request is lost, the key expires.
+    fn drop(&mut self) {
+        if self.forget() {
+            // Nobody waits, so the removal may take as long as it is of any use.
+            self.clerk = self.clerk.with_own_deadline(self.keeper.ttl);
+            drop(self.remove_on(&self.keeper.runtime));
+        }
+    }
+}

@@ -1,0 +1,81 @@
+//! What each server has reported of its cluster and its release.
+
+use std::time::Duration;
+
+use super::{Cause, Link, Server, ServerId, Servers, Unreached};
+use crate::wire::client::NodeCluster;
+
+/// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
+const FAILURE_COUNTS: Duration = Duration::from_secs(5);
+
+impl Servers {
+    /// What the server reported about its cluster.
+    pub fn cluster(&self, server: ServerId) -> NodeCluster {
+        self.list.get(server.0).map_or(NodeCluster::Untold, |server| server.cluster)
+    }
+
+    /// Records what the server reports about its cluster.
+    pub fn set_cluster(&mut self, server: ServerId, cluster: NodeCluster) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            (found.cluster, found.is_since_0_3) = (cluster, cluster != NodeCluster::Untold);
+        }
+    }
+
+    /// Treats a server that is too old to report its cluster like one that has none.
+    pub fn doubt_cluster(&mut self, server: ServerId) {
+        if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
+            found.cluster = NodeCluster::NoId;
+        }
+    }
+
+    /// Whether the server can decode the requests that version 0.3.0 added.
+    pub fn is_since_0_3(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_since_0_3)
+    }
+
+    /// Records whether the server supports client protocol 4.
+    pub fn set_since_0_4(&mut self, server: ServerId, is_since_0_4: bool) {
+        self.list.get_mut(server.0).into_iter().for_each(|found| found.is_since_0_4 = is_since_0_4);
+    }
+
+    /// Whether the server can decode the requests that version 0.4.0 added.
+    pub fn is_since_0_4(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_since_0_4)
+    }
+
+    /// Ignores the server's responses until its next connection is accepted.
+    pub fn set_refused(&mut self, server: ServerId) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            found.is_refused = true;
+        }
+    }
+
+    /// Whether the server's latest connection was closed because of its cluster.
+    pub fn is_refused(&self, server: ServerId) -> bool {
+        self.list.get(server.0).is_some_and(|server| server.is_refused)
+    }
+
+    /// The connected remote servers.
+    pub fn remote_links(&self) -> Vec<ServerId> {
+        let up = self.list.iter().enumerate().filter(|(_, server)| server.link == Link::Up);
+        up.map(|(at, _)| ServerId(at)).filter(|server| self.address(*server).is_some()).collect()
+    }
+
+    /// Whether any connected server counts as part of this client's cluster.
+    pub fn any_is_up_for_us(&self) -> bool {
+        self.list.iter().any(Server::is_up_for_us)
+    }
+
+    /// Whether a server other than `than` may still respond for this client's cluster: it is connected, it has not been tried
+    /// recently, or it refused the connection without reporting its cluster.
+    pub fn another_may_answer(&self, now: Duration, than: ServerId) -> bool {
+        let has_failed = |(at, failure): &(Duration, Unreached)| {
+            now < *at + FAILURE_COUNTS && failure.cause != Cause::Refusal
+        };
+        let may_answer = |server: &Server| match server.link {
+            Link::Up | Link::Gone => server.is_up_for_us(),
+            Link::Down { .. } | Link::Connecting { .. } => !server.unreached.as_ref().is_some_and(has_failed),
+        };
+        self.list.iter().enumerate().any(|(at, server)| at != than.0 && may_answer(server))
+    }
+}

@@ -1,0 +1,78 @@
+//! What the search for the successor of a silent leader needs to know of the servers.
+
+use std::time::Duration;
+
+use raftmap_storage::types::NodeId;
+
+use super::pace::Pace;
+use super::{Link, SILENCE, SUSPICION, ServerId, Servers};
+use crate::wire::client::ServerTiming;
+
+impl Servers {
+    /// Records what a server's welcome says of its node.
+    pub fn greeted(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
+        if let Some(found) = self.list.get_mut(server.0) {
+            (found.node, found.timing) = (Some(node), timing);
+        }
+        self.pace = Pace::of(self.list.iter().filter_map(|server| server.timing));
+    }
+
+    pub(in crate::clerk::machine) fn pace(&self) -> Pace {
+        self.pace
+    }
+
+    /// A request was sent `now`. There is no search if the calls leave a silent server sooner than it can have a successor.
+    pub(in crate::clerk::machine) fn expect_response(&mut self, now: Duration) {
+        if let Some(after) = self.pace.search_after.filter(|after| *after < SILENCE && self.list.len() > 1) {
+            self.search_at(now + after);
+        }
+    }
+
+    /// Makes a search due at this time at the latest.
+    pub(in crate::clerk::machine) fn search_at(&mut self, at: Duration) {
+        self.search_at = Some(self.search_at.map_or(at, |earlier| earlier.min(at)));
+    }
+
+    pub(in crate::clerk::machine) fn search_due_at(&self) -> Option<Duration> {
+        self.search_at
+    }
+
+    /// If a search is due, returns the silence that it takes.
+    pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
+        self.search_at.take_if(|at| *at <= now).and(self.pace.search_after).filter(|_| self.current_is_up())
+    }
+
+    /// When the current server last sent any response.
+    pub(in crate::clerk::machine) fn current_heard(&self) -> Duration {
+        self.list.get(self.current).map_or(Duration::ZERO, |server| server.heard)
+    }
+
+    /// When the current server was first asked after that.
+    pub(in crate::clerk::machine) fn current_asked(&self) -> Option<Duration> {
+        self.list.get(self.current)?.asked
+    }
+
+    /// The connected servers that are another node than the current one.
+    pub(in crate::clerk::machine) fn other_nodes(&self) -> Vec<ServerId> {
+        let current = self.list.get(self.current).and_then(|server| server.node);
+        let others = self
+            .list
+            .iter()
+            .enumerate()
+            .filter(|(_, server)| server.link == Link::Up && server.node != current);
+        others.map(|(at, _)| ServerId(at)).collect()
+    }
+
+    /// Whether a connected server is this node.
+    pub(in crate::clerk::machine) fn knows(&self, node: NodeId) -> bool {
+        self.list.iter().any(|server| server.link == Link::Up && server.node == Some(node))
+    }
+
+    /// Leaves the silent current server for one that has proved to lead.
+    pub(in crate::clerk::machine) fn succeed(&mut self, now: Duration, leader: ServerId) {
+        if let Some(silent) = self.list.get_mut(self.current) {
+            (silent.suspect_until, silent.asked) = (now + SUSPICION, None);
+        }
+        self.current = leader.0;
+    }
+}

@@ -1,0 +1,98 @@
+//! The requests for changes, and their retries. Watches, mirrors and the waiters of a lock all poll this way.
+
+use std::time::Duration;
+
+use super::cursor::Cursor;
+use crate::clerk::error::{Error, Result};
+use crate::clerk::{Clerk, Reads, clock, unexpected};
+use crate::kv::{WatchRequest, WatchResponse};
+use crate::wire::client::{Answer, Query};
+
+/// The wait of a long poll: how long a member may wait for a change before it responds that there was none.
+pub(in crate::clerk) const WAIT_MS: u32 = 5_000;
+
+/// A long poll's time beyond its wait. After a silent member is abandoned, the next one starts the full wait again.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Between a failed request and its retry.
+pub(in crate::clerk) const PAUSE: Duration = Duration::from_millis(100);
+
+/// An upper bound on the keys that one entry changes by its steps, by clearing a range, and by expiry.
+const CHANGED_BY_ENTRY_MAX: usize = 4_096;
+
+impl Clerk {
+    pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
+        let followed = self.followed(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
+        // A member reports such a gap for an entry whose changes do not fit into one response.
+        let may_be_long =
+            followed.after > watch.after && followed.after == followed.index && followed.page.is_none();
+        if !may_be_long {
+            return Ok(followed);
+        }
+        match self.entry_in_parts(&watch).await {
+            Ok(entry) => Ok(entry.unwrap_or(followed)),
+            Err(Error::Unsupported(_)) => Ok(followed),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Fetches, in parts, the changes of the next entry that has any. `None`: the member no longer has them.
+    async fn entry_in_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
+        let mut whole = WatchResponse::nothing(watch.after..watch.after);
+        loop {
+            let skip = u32::try_from(whole.changes.len()).unwrap_or(u32::MAX);
+            let part =
+                self.followed(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own).await?;
+            let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
+            if part.after != watch.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
+                return Ok(None);
+            }
+            whole.changes.extend(part.changes);
+            if part.index == entry {
+                return Ok(Some(WatchResponse { index: entry, ..whole }));
+            }
+        }
+    }
+
+    async fn followed(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
+        match self.read(query, reads).await? {
+            Answer::WatchResponse(followed) => Ok(*followed),
+            other => Err(unexpected(&other)),
+        }
+    }
+
+    /// Retries until there is a response or a permanent error. A long outage is logged once.
+    pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
+        let patient = self.with_own_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
+        let mut warn_at = Some(clock::now() + POLL_TIMEOUT);
+        loop {
+            match patient.ask_follow(watch.clone()).await {
+                Err(error) if !self.is_final(&error) => match warn_at.take_if(|at| *at <= clock::now()) {
+                    Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
+                    None => tracing::debug!(%error, "cannot poll for changes"),
+                },
+                ended => return ended,
+            }
+            tokio::time::sleep(PAUSE).await;
+        }
+    }
+
+    /// A handle for the cluster that the client has changed to, and that cluster's commit index.
+    pub(super) async fn new_cluster(&self) -> Result<(Self, u64)> {
+        loop {
+            let bound = self.with_one_cluster().with_deadline(POLL_TIMEOUT);
+            match bound.index(Reads::Newest).await {
+                Err(error) if self.outlives(&error) || !self.is_final(&error) => {
+                    tokio::time::sleep(PAUSE).await
+                }
+                index => return index.map(|index| (bound, index)),
+            }
+        }
+    }
+
+    /// Returns when one of these keys may have changed.
+    pub(in crate::clerk) async fn changes_after(&self, mut cursor: Cursor) -> Result<()> {
+        while cursor.take(self.keep_asking(&cursor.question(WAIT_MS)).await?).is_empty() {}
+        Ok(())
+    }
+}

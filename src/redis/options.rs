@@ -1,0 +1,129 @@
+//! The listener's options, and the TLS files and the password that they name.
+
+use std::io;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use raftmap_net::identity::tcp::{TcpTls, TcpTlsError};
+use raftmap_net::is_loopback;
+
+use super::database::Database;
+use super::store;
+use crate::Address;
+
+/// The listener's address and access control. A non-loopback address requires TLS, plus a password or client certificates.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Options {
+    /// A TCP address.
+    pub address: SocketAddr,
+    /// A directory with `cert.pem` and `key.pem`. If it also has a `ca.pem`, clients need a certificate from that CA (mTLS).
+    pub tls: Option<PathBuf>,
+    /// A file whose first line is the password of the user `default`.
+    pub password_file: Option<PathBuf>,
+    /// The key prefix of each database, from database 0: up to 16, none of which begins with another. Clients neither see nor
+    /// flush other keys. Empty by default: database 0 is the only one, and has all keys.
+    pub prefixes: Vec<String>,
+    /// The address that `SENTINEL` gives to clients. By default, the one at which their connection arrived.
+    pub advertise: Option<Address>,
+    /// Whether clients may run Lua scripts. True by default.
+    #[cfg(feature = "redis-scripts")]
+    pub scripts: bool,
+    /// For tests on busy machines: the time for a command. Its scripts get a third of that as processor time.
+    #[doc(hidden)]
+    pub deadline: Duration,
+}
+
+/// Why the listener could not start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ListenError {
+    /// Any host that reaches the address could read and change the whole map. Configure TLS, and a password or a client CA.
+    #[error(
+        "{address} is not on loopback: the Redis protocol needs TLS there, and a password file or a ca.pem for clients"
+    )]
+    Unprotected {
+        /// The requested address.
+        address: SocketAddr,
+    },
+    /// The TLS files cannot be loaded.
+    #[error(transparent)]
+    Tls(#[from] TcpTlsError),
+    /// The password file cannot be read, or its first line is not a valid password.
+    #[error("cannot read a password from {}", path.display())]
+    Password {
+        /// The file.
+        path: PathBuf,
+        /// The cause.
+        source: io::Error,
+    },
+    /// [`Options::prefixes`] has too many prefixes, an empty or overlong one, or two that overlap.
+    #[error("invalid prefixes for the Redis databases: {why}")]
+    #[non_exhaustive]
+    Prefixes {
+        /// The rule that they break.
+        why: String,
+    },
+    /// The address cannot be bound. Choose another one, or stop the process that uses it.
+    #[error("cannot listen for Redis clients on {address}")]
+    Bind {
+        /// The requested address.
+        address: SocketAddr,
+        /// The cause.
+        source: io::Error,
+    },
+}
+
+pub(super) struct Access {
+    pub(super) tls: Option<TcpTls>,
+    /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
+    pub(super) password: Option<[blake3::Hash; 2]>,
+}
+
+impl Options {
+    /// Options without TLS or a password: any client that reaches `address` has full access.
+    pub fn new(address: SocketAddr) -> Self {
+        Self {
+            address,
+            tls: None,
+            password_file: None,
+            prefixes: Vec::new(),
+            advertise: None,
+            #[cfg(feature = "redis-scripts")]
+            scripts: true,
+            deadline: store::DEADLINE,
+        }
+    }
+
+    /// Checks the options and reads their files, without binding the address.
+    ///
+    /// # Errors
+    /// As [`listen`](super::listen).
+    pub fn validate(&self) -> Result<(), ListenError> {
+        Database::all(&self.prefixes).and(self.access()).map(drop)
+    }
+
+    pub(super) fn access(&self) -> Result<Access, ListenError> {
+        let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
+        let read = |path: &Path| {
+            password(path).map_err(|source| ListenError::Password { path: path.into(), source })
+        };
+        let password = self.password_file.as_deref().map(read).transpose()?;
+        let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
+        match is_protected || is_loopback(self.address) {
+            true => Ok(Access { tls, password }),
+            false => Err(ListenError::Unprotected { address: self.address }),
+        }
+    }
+}
+
+fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
+    let text = io::read_to_string(io::Read::take(std::fs::File::open(path)?, 4_096))?;
+    match text.trim_start_matches('\u{feff}').lines().next() {
+        Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
+            Ok([line, line.trim()].map(|word| blake3::hash(word.as_bytes())))
+        }
+        Some(_) | None => Err(io::Error::other("its first line must have 1 to 1,024 bytes")),
+    }
+}
