@@ -32,41 +32,11 @@ impl Clerk {
 
     /// Whether retrying cannot help. Every retry loop of the client ends at such an error, and returns it.
     pub(super) fn is_final(&self, error: &Error) -> bool {
-        match error {
-            Error::RuntimeEnded
-            | Error::Protocol(_)
-            | Error::TooLarge(_)
-            | Error::Unsupported(_)
-            | Error::Undone(_)
-            | Error::ReadOnly
-            | Error::NotAllowed
-            | Error::PermissionDenied { .. }
-            | Error::Connect(_)
-            | Error::Released
-            | Error::Forked
-            | Error::ClaimLost { .. }
-            | Error::SnapshotExpired
-            | Error::Unmet { .. }
-            | Error::NotSent
-            | Error::Unfinished(_)
-            | Error::Other(_)
-            | Error::ClusterChanged => true,
-            Error::NotConnected { .. } if self.shared.is_refused_by_all() => true,
-            Error::Unknown(_)
-            | Error::SessionExpired
-            | Error::NoAnswer { .. }
-            | Error::NotConnected { .. }
-            | Error::NoLeader
-            | Error::NotReady { .. }
-            | Error::LeaderUnreached { .. }
-            | Error::Unreachable { .. }
-            | Error::Busy(_)
-            | Error::NoSpace
-            | Error::QuotaExceeded { .. }
-            | Error::Contended
-            | Error::DeadlineExceeded { .. }
-            | Error::Stopped => self.shared.has_nobody(),
-        }
+        // A renewal can be repeated safely, so it is also retried when it is in doubt or has met the quota.
+        let may_pass =
+            error.is_transient() || error.is_in_doubt() || matches!(error, Error::QuotaExceeded { .. });
+        let is_refused = matches!(error, Error::NotConnected { .. }) && self.shared.is_refused_by_all();
+        !may_pass || is_refused || self.shared.has_nobody()
     }
 
     /// Why a call or a task of this client has ended without a result.

@@ -256,6 +256,50 @@ impl Error {
         }
     }
 
+    /// Whether the call had no effect, and may succeed once the cluster has recovered or is less busy. No retry helps a client
+    /// that every server refuses, although its [`NotConnected`](Self::NotConnected) counts here.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Self::NoAnswer { .. }
+            | Self::NotConnected { .. }
+            | Self::NoLeader
+            | Self::NotReady { .. }
+            | Self::LeaderUnreached { .. }
+            | Self::Unreachable { .. }
+            | Self::Busy(_)
+            | Self::NoSpace
+            | Self::Contended
+            | Self::DeadlineExceeded { .. }
+            | Self::Stopped => true,
+            Self::Unknown(_)
+            | Self::SessionExpired
+            | Self::QuotaExceeded { .. }
+            | Self::RuntimeEnded
+            | Self::Protocol(_)
+            | Self::TooLarge(_)
+            | Self::Unsupported(_)
+            | Self::Undone(_)
+            | Self::ReadOnly
+            | Self::NotAllowed
+            | Self::PermissionDenied { .. }
+            | Self::Connect(_)
+            | Self::Released
+            | Self::Forked
+            | Self::ClaimLost { .. }
+            | Self::SnapshotExpired
+            | Self::Unmet { .. }
+            | Self::NotSent
+            | Self::Unfinished(_)
+            | Self::Other(_)
+            | Self::ClusterChanged => false,
+        }
+    }
+
+    /// Whether a write that ended with this error may have been applied.
+    pub(crate) fn is_in_doubt(&self) -> bool {
+        matches!(self, Self::Unknown(_) | Self::SessionExpired)
+    }
+
     /// The error for a transient limit.
     pub(crate) fn busy(limit: Limit) -> Self {
         let words = PASSING.iter().find(|(passing, _)| *passing == limit).map(|(_, words)| *words);

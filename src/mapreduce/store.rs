@@ -135,47 +135,14 @@ where
     loop {
         match call().await {
             Ok(value) => return Ok(value),
-            Err(crate::Error::Unknown(_) | crate::Error::SessionExpired) if Instant::now() < end => {}
+            Err(error) if error.is_in_doubt() && Instant::now() < end => {}
             Err(error) if passes(clerk, &error) && Instant::now() < end => tokio::time::sleep(PAUSE).await,
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Whether the error is transient. After each of these errors the call was not executed.
+/// Whether the call was not executed, and a retry may succeed.
 fn passes(clerk: &Clerk, error: &crate::Error) -> bool {
-    match error {
-        crate::Error::NotConnected { .. } => !clerk.is_refused_by_all(),
-        crate::Error::NoAnswer { .. }
-        | crate::Error::NoLeader
-        | crate::Error::NotReady { .. }
-        | crate::Error::LeaderUnreached { .. }
-        | crate::Error::Busy(_)
-        | crate::Error::NoSpace
-        | crate::Error::Unreachable { .. }
-        | crate::Error::Stopped => true,
-        crate::Error::Unknown(_)
-        | crate::Error::SessionExpired
-        | crate::Error::TooLarge(_)
-        | crate::Error::QuotaExceeded { .. }
-        | crate::Error::Unsupported(_)
-        | crate::Error::Undone(_)
-        | crate::Error::Contended
-        | crate::Error::DeadlineExceeded { .. }
-        | crate::Error::Released
-        | crate::Error::SnapshotExpired
-        | crate::Error::Unmet { .. }
-        | crate::Error::ClusterChanged
-        | crate::Error::NotSent
-        | crate::Error::Unfinished(_)
-        | crate::Error::Other(_)
-        | crate::Error::Connect(_)
-        | crate::Error::RuntimeEnded
-        | crate::Error::Forked
-        | crate::Error::ClaimLost { .. }
-        | crate::Error::Protocol(_)
-        | crate::Error::PermissionDenied { .. }
-        | crate::Error::ReadOnly
-        | crate::Error::NotAllowed => false,
-    }
+    error.is_transient() && !(matches!(error, crate::Error::NotConnected { .. }) && clerk.is_refused_by_all())
 }

@@ -172,8 +172,8 @@ impl Rounds {
                 }
                 Ok(Round::Late) => taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect(),
                 Err(error) if taken.len() == 1 => vec![Some(Err(error))],
-                // Both mean that the outcome is unknown.
-                Err(Error::Unknown(_) | Error::SessionExpired) => {
+                // `Unknown` cannot be cloned, and both give the same reply.
+                Err(error) if error.is_in_doubt() => {
                     taken.iter().map(|_| Some(Err(Error::SessionExpired))).collect()
                 }
                 // Nothing was applied. The error may concern only one of them, or their size together.

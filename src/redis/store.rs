@@ -129,42 +129,22 @@ pub(super) fn halfway(error: Error) -> Refusal {
 
 impl From<Error> for Refusal {
     fn from(error: Error) -> Self {
+        let try_again = |error: &Error| Self(format!("TRYAGAIN not done: {error}"));
         match error {
-            Error::Unknown(_) | Error::SessionExpired => {
+            _ if error.is_in_doubt() => {
                 refusal("unknown outcome: the write may have happened, or may still happen")
             }
             Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => no_number(),
             Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow(),
             Error::QuotaExceeded { .. } => Self(format!("OOM {error}")),
-            Error::Undone(_)
-            | Error::TooLarge(_)
-            | Error::Unsupported(_)
-            | Error::Protocol(_)
-            | Error::NoSpace
-            | Error::ReadOnly
-            | Error::NotAllowed
-            | Error::PermissionDenied { .. }
-            | Error::NotSent
-            | Error::Unfinished(_)
-            | Error::Other(_)
-            | Error::Connect(_)
-            | Error::Forked
-            | Error::ClaimLost { .. }
-            | Error::RuntimeEnded => refusal(error),
-            Error::NoAnswer { .. }
-            | Error::NotConnected { .. }
-            | Error::NoLeader
-            | Error::NotReady { .. }
-            | Error::LeaderUnreached { .. }
-            | Error::Unreachable { .. }
-            | Error::Busy(_)
-            | Error::Contended
-            | Error::DeadlineExceeded { .. }
-            | Error::Released
-            | Error::SnapshotExpired
-            | Error::Unmet { .. }
-            | Error::ClusterChanged
-            | Error::Stopped => Self(format!("TRYAGAIN not done: {error}")),
+            // Only an operator can free the disk.
+            Error::NoSpace => refusal(error),
+            // The client's next command reads again, so these pass too.
+            Error::Released | Error::SnapshotExpired | Error::Unmet { .. } | Error::ClusterChanged => {
+                try_again(&error)
+            }
+            _ if error.is_transient() => try_again(&error),
+            _ => refusal(error),
         }
     }
 }

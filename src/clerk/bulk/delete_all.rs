@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use super::load::is_in_doubt;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::writes::written;
 use crate::clerk::{Clerk, Forget, Reads};
@@ -79,7 +78,7 @@ impl Clerk {
             let clerk = if failed.is_some() { &impatient } else { self };
             match clerk.finish_write(call).await.and_then(written).and_then(|written| written.delete()) {
                 Ok(existed) => *removed += u64::from(existed),
-                Err(error) => failed = failed.filter(is_in_doubt).or(Some(error)),
+                Err(error) => failed = failed.filter(Error::is_in_doubt).or(Some(error)),
             }
         }
         failed.map_or(Ok(()), Err)

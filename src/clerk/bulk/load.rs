@@ -255,7 +255,7 @@ impl Load {
                 | Error::PermissionDenied { .. },
             ) if count > 1 => self.budget = bytes / 2,
             Err(error) => {
-                self.in_doubt = if is_in_doubt(&error) { count } else { 0 };
+                self.in_doubt = if error.is_in_doubt() { count } else { 0 };
                 return Err(error);
             }
         }
@@ -270,7 +270,7 @@ impl Load {
         };
         self.advance(failure.failed);
         let rest = failure.results.get(failure.failed..).unwrap_or_default();
-        let may_be_stored = |result: &Result<u64>| result.as_ref().err().is_none_or(is_in_doubt);
+        let may_be_stored = |result: &Result<u64>| result.as_ref().err().is_none_or(Error::is_in_doubt);
         self.in_doubt = rest.iter().rposition(may_be_stored).map_or(0, |last| last + 1);
         Err(failure.into())
     }
@@ -288,9 +288,4 @@ impl Load {
 
 fn length((key, value): &(Bytes, Bytes)) -> usize {
     key.len() + value.len() + STEP_BYTES
-}
-
-/// Whether a write that ended with `error` may have been applied.
-pub(in crate::clerk) fn is_in_doubt(error: &Error) -> bool {
-    matches!(error, Error::Unknown(_) | Error::SessionExpired)
 }

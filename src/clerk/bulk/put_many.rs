@@ -7,7 +7,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::oneshot;
 
-use super::load::is_in_doubt;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::{CallId, Ending};
 use crate::clerk::writes::written;
@@ -49,7 +48,7 @@ impl From<PutManyError> for Error {
     fn from(failure: PutManyError) -> Self {
         let errors = failure.results.into_iter().filter_map(Result::err);
         errors
-            .min_by_key(|error| (!is_in_doubt(error), matches!(error, Self::NotSent)))
+            .min_by_key(|error| (!error.is_in_doubt(), matches!(error, Self::NotSent)))
             .unwrap_or(Self::NotSent)
     }
 }
