@@ -288,8 +288,8 @@ fn too_large(error: &LimitError) -> Error {
     Error::TooLarge(error.to_string())
 }
 
-fn unexpected(answer: &Answer) -> Error {
-    Error::Protocol(format!("unexpected response from the server: {answer:?}"))
+fn unexpected(response: &impl std::fmt::Debug) -> Error {
+    Error::Protocol(format!("unexpected response from the server: {response:?}"))
 }
 
 /// Asks the operating system each time: an in-process generator would repeat its numbers in a clone of the process.

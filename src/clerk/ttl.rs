@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::{Error, Result};
-use super::{Clerk, copy};
+use super::{Clerk, copy, unexpected};
 use crate::kv::{PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey, WithTtl};
 
 impl Clerk {
@@ -115,7 +115,7 @@ impl Clerk {
         let wanted = Wanted::Ttls(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
         match self.select(Select { conditions: Vec::new(), wanted }).await? {
             (_, Selected::Ttls(ttls)) => Ok(ttls),
-            (_, other) => Err(Error::Protocol(format!("unexpected response from the server: {other:?}"))),
+            (_, other) => Err(unexpected(&other)),
         }
     }
 

@@ -180,7 +180,7 @@ impl Written {
     pub fn put(self) -> Result<u64> {
         match self.reply {
             Reply::Put { version } => Ok(version),
-            other => Err(another(&other)),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -191,7 +191,7 @@ impl Written {
     pub fn append(self) -> Result<u64> {
         match self.reply {
             Reply::Append { version, .. } => Ok(version),
-            other => Err(another(&other)),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -202,7 +202,7 @@ impl Written {
     pub fn delete(self) -> Result<bool> {
         match self.reply {
             Reply::Delete { existed } => Ok(existed),
-            other => Err(another(&other)),
+            other => Err(unexpected(&other)),
         }
     }
 
@@ -214,7 +214,7 @@ impl Written {
         match self.reply {
             Reply::Swapped { version } => Ok(Compared::Swapped { version }),
             Reply::Mismatch { current } => Ok(Compared::Mismatch { current }),
-            other => Err(another(&other)),
+            other => Err(unexpected(&other)),
         }
     }
 }
@@ -230,8 +230,4 @@ pub(super) fn written(answer: Answer) -> Result<Written> {
         other => return Err(unexpected(&other)),
     };
     Ok(Written { index: index.0, reply })
-}
-
-fn another(reply: &Reply) -> Error {
-    Error::Protocol(format!("unexpected response from the server: {reply:?}"))
 }

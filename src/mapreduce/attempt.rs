@@ -159,10 +159,7 @@ impl Attempt {
 
     /// The path of a spill file. Like every file of an attempt, its name contains the attempt number.
     fn scratch(&self, number: usize) -> PathBuf {
-        let kind = match self.task.kind {
-            Kind::Map => "map",
-            Kind::Reduce => "reduce",
-        };
+        let kind = self.task.kind.name();
         self.place.work.join(format!("{kind}-{}.{}.{number}", self.task.number, self.number))
     }
 }

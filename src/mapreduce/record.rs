@@ -22,7 +22,8 @@ pub(super) const FORMAT: u32 = 1;
 /// Limit on the bytes of file names in a page, small enough for any reasonable cluster limits.
 const PAGE_BYTES: usize = 32 * 1024;
 
-const JOBS: &str = "mapreduce/job/";
+/// The key prefix of all jobs.
+pub(super) const JOBS: &str = "mapreduce/job/";
 const TASKS: &str = "mapreduce/task/";
 
 /// A job's parameters, which must match to resume it. A command may change while no task has finished with the old command.
@@ -199,11 +200,6 @@ pub(super) fn job_key(name: &str) -> String {
 /// The name of the job with this key.
 pub(super) fn job_name(key: &[u8]) -> Option<&str> {
     std::str::from_utf8(key).ok()?.strip_prefix(JOBS)
-}
-
-/// The key prefix of all jobs.
-pub(super) fn all_jobs() -> &'static str {
-    JOBS
 }
 
 /// The key prefix of the tasks of this job and of earlier jobs with its name.

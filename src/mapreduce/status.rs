@@ -2,7 +2,7 @@
 
 use super::error::Error;
 use super::layout::anew;
-use super::record::{Is, Kind, Record, State, Task, TaskId, all_jobs, job_name, task_number, tasks_of};
+use super::record::{Is, JOBS, Kind, Record, State, Task, TaskId, job_name, task_number, tasks_of};
 use super::store::{Store, parse};
 use super::submit::{check_format, find};
 use super::tasks::{Tally, Tasks};
@@ -92,7 +92,7 @@ pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, 
     let store = Store::new(clerk);
     let Some(name) = name else {
         let mut all = Vec::new();
-        for pair in store.scan(Scan::prefix(all_jobs())).await? {
+        for pair in store.scan(Scan::prefix(JOBS)).await? {
             let Some(name) = job_name(&pair.key) else { continue };
             let record = parse(name, &pair.value)?;
             check_format(name, &record)?;

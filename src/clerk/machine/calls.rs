@@ -163,6 +163,15 @@ impl Call {
         matches!(self.what, What::Write { number: Some(_), .. })
     }
 
+    /// Whether this is a write that a server may have executed.
+    pub(super) fn is_write_in_doubt(&self) -> bool {
+        self.is_numbered_write() && (self.doubtful || self.is_sent())
+    }
+
+    pub(super) fn is_sent_to(&self, server: ServerId) -> bool {
+        matches!(self.state, State::Sent { server: to, .. } if to == server)
+    }
+
     /// Whether this is an admin request whose caller must learn that it may have taken effect. A joiner just asks again.
     pub(super) fn is_operator_request(&self) -> bool {
         matches!(&self.what, What::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))

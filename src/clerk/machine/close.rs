@@ -24,5 +24,5 @@ impl Machine {
 }
 
 fn may_be_executed(call: &Call) -> bool {
-    call.is_parked() || call.is_numbered_write() && (call.doubtful || call.is_sent())
+    call.is_parked() || call.is_write_in_doubt()
 }

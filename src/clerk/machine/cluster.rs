@@ -202,7 +202,7 @@ impl Machine {
     /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.
     fn carry_over(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let in_doubt = call.is_numbered_write() && (call.doubtful || call.is_sent());
+        let in_doubt = call.is_write_in_doubt();
         match &mut call.what {
             What::Write { number, .. } => *number = None,
             What::ReadAt { at_least: index, .. } | What::Stale { seen: index, .. } => *index = Index(0),

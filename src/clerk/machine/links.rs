@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::calls::{Call, First, State, What};
+use super::calls::{First, State, What};
 use super::{CallId, Cause, Ending, Machine, ServerId, Unreached};
 use crate::wire::client::Refusal;
 
@@ -111,8 +111,7 @@ impl Machine {
 
     /// The calls that wait for a response from this server.
     fn sent_to(&self, server: ServerId) -> Vec<CallId> {
-        let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
-        self.calls.iter().filter(|(_, call)| is_there(call)).map(|(id, _)| id).collect()
+        self.calls.iter().filter(|(_, call)| call.is_sent_to(server)).map(|(id, _)| id).collect()
     }
 
     pub(super) fn lose_link(&mut self, server: ServerId) {

@@ -79,9 +79,8 @@ impl Machine {
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn not_understood(&mut self, server: ServerId) {
-        let is_there = |call: &Call| matches!(*call.state(), State::Sent { server: at, .. } if at == server);
         let is_new = |call: &Call| call.is_new() || matches!(call.what, What::NodeInfo(_));
-        let new = self.calls.iter().filter(|(_, call)| is_new(call) && is_there(call));
+        let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
                 continue;
@@ -195,7 +194,7 @@ impl Machine {
     /// Ends the call now: as unknown if it may have been executed, otherwise with the reason why it was not.
     pub(super) fn give_up(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        if call.is_numbered_write() && (call.doubtful || call.is_sent()) {
+        if call.is_write_in_doubt() {
             call.doubtful = true;
             self.calls.set_state(id, State::Parked);
             return self.outputs.push(Output::Finish(id, Ending::Unknown));

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::write_set::{PushedKey, WriteSet};
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::{Clerk, Reads, Turn, copy, random};
+use crate::clerk::{Clerk, Reads, Turn, copy, random, unexpected};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, PARTS_MAX, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction,
     Versioned, Wanted, WantedKey,
@@ -466,8 +466,4 @@ impl Clerk {
             budget.left()?;
         }
     }
-}
-
-fn unexpected(selected: &Selected) -> Error {
-    Error::Protocol(format!("unexpected response from the server: {selected:?}"))
 }

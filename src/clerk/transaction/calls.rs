@@ -142,7 +142,7 @@ impl Clerk {
         let select = Select { conditions: Vec::new(), wanted: Wanted::Keys(keys.collect()) };
         match self.select(select).await? {
             (index, Selected::Values(values)) => Ok((index, values)),
-            (_, other) => Err(Error::Protocol(format!("unexpected response from the server: {other:?}"))),
+            (_, other) => Err(unexpected(&other)),
         }
     }
 

@@ -163,10 +163,7 @@ impl Tree {
     /// Stores a pair and returns the old value's length, if any.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
         let replaced = writable(&mut self.root, &mut self.retained).put(pair, &mut self.retained);
-        if self.root.children.len() > WIDTH {
-            let (separator, right) = Arc::make_mut(&mut self.root).split();
-            self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
-        }
+        self.split_root_if_wide();
         self.lower();
         replaced
     }
@@ -175,6 +172,13 @@ impl Tree {
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
         writable(&mut self.root, &mut self.retained).remove(key, &mut self.retained);
         self.lower();
+    }
+
+    fn split_root_if_wide(&mut self) {
+        if self.root.children.len() > WIDTH {
+            let (separator, right) = Arc::make_mut(&mut self.root).split();
+            self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
+        }
     }
 
     /// Drops the levels at the top that have a single child.

@@ -3,6 +3,7 @@
 
 use raftmap_storage::random::SplitMix64;
 
+use super::layers::for_each_seed;
 use super::naive::Model;
 use super::*;
 
@@ -163,17 +164,7 @@ fn play(seed: u64, steps: u64) {
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
 fn random_logs_agree_with_the_model() {
-    let seeds = match std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok()) {
-        Some(seed) => seed..seed + 1,
-        None => 0..25,
-    };
-    for seed in seeds {
-        let played = std::panic::catch_unwind(|| play(seed, 2_000));
-        assert!(
-            played.is_ok(),
-            "seed {seed}: RAFTMAP_SEED={seed} cargo test --lib random_logs_agree_with_the_model"
-        );
-    }
+    for_each_seed("random_logs_agree_with_the_model", 0..25, |seed| play(seed, 2_000));
 }
 
 /// Any request at all, with numbers from every corner: the outcome is of no interest, that there is one is.

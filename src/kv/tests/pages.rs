@@ -5,6 +5,7 @@ use std::ops::Bound;
 
 use raftmap_storage::random::SplitMix64;
 
+use super::layers::for_each_seed;
 use super::*;
 use crate::kv::store::builder::Builder;
 use crate::kv::store::page::PAGE_BYTES;
@@ -120,16 +121,7 @@ fn play(seed: u64) {
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
 fn pages_hold_what_a_plain_map_holds() {
-    let seeds = match std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok()) {
-        Some(seed) => seed..seed + 1,
-        None => 15..28,
-    };
-    for seed in seeds {
-        assert!(
-            std::panic::catch_unwind(|| play(seed)).is_ok(),
-            "seed {seed}: RAFTMAP_SEED={seed} cargo test --lib pages_hold_what_a_plain_map_holds"
-        );
-    }
+    for_each_seed("pages_hold_what_a_plain_map_holds", 15..28, play);
 }
 
 #[test]

@@ -1,7 +1,5 @@
 //! Inserts a full page of new pairs at once, as a load in key order allows.
 
-use std::sync::Arc;
-
 use super::{Branch, Child, Retained, Tree, writable};
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::store::page::{PAGE_BYTES, Page};
@@ -14,10 +12,7 @@ impl Tree {
         let [first, .., last] = pairs else { return false };
         let is_stored =
             writable(&mut self.root, &mut self.retained).put_page(pairs, (*first, *last), &mut self.retained);
-        if self.root.children.len() > WIDTH {
-            let (separator, right) = Arc::make_mut(&mut self.root).split();
-            self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
-        }
+        self.split_root_if_wide();
         is_stored
     }
 }
