@@ -1,7 +1,7 @@
 //! The map alone: entries applied, keys read, and snapshots on both their ways.
 
 use divan::Bencher;
-use raftmap::kv::{Restore, Scan, StateMachine};
+use raftmap::kv::{SnapshotDecoder, Scan, StateMachine};
 use raftmap_units::{entry, map, next, scattered};
 
 const PAIRS: [u64; 2] = [1_000, 100_000];
@@ -65,7 +65,7 @@ fn snapshot_out(bencher: Bencher<'_, '_>, pairs: u64) {
 fn snapshot_in(bencher: Bencher<'_, '_>, pairs: u64) {
     let content: Vec<Vec<u8>> = map(pairs).image().chunks().collect();
     bencher.bench_local(|| {
-        let mut restore = Restore::new();
+        let mut restore = SnapshotDecoder::new();
         content.iter().for_each(|chunk| restore.feed(chunk).expect("it was just written"));
         restore.finish().expect("it is whole")
     });

@@ -6,9 +6,9 @@ use std::time::Duration;
 use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
-use crate::clerk::connection::link::{Connector, Handed, Link, Listener};
+use crate::clerk::connection::link::{ConnectionListener, Connector, Link, SendOutcome};
 use crate::clerk::error::{Error, Result};
-use crate::clerk::machine::servers::Cause;
+use crate::clerk::machine::servers::ConnectFailureKind;
 use crate::wire::WireError;
 use crate::wire::client::{Answer, Ask, NodeCluster, Request, Response};
 
@@ -22,8 +22,8 @@ pub(crate) struct Conversation {
     link: Link,
     /// Dropping the connector closes its connections.
     _connector: Connector,
-    answers: mpsc::UnboundedReceiver<Result<Response, WireError>>,
-    asked: u64,
+    responses: mpsc::UnboundedReceiver<Result<Response, WireError>>,
+    last_request_id: u64,
 }
 
 impl Conversation {
@@ -32,19 +32,21 @@ impl Conversation {
         endpoint: ClientEndpoint,
         timeout: Duration,
     ) -> Result<Self> {
-        let (sender, answers) = mpsc::unbounded_channel();
+        let (sender, responses) = mpsc::unbounded_channel();
         let connector = Connector::new(endpoint);
         let mut handshakes = 1;
         let link = loop {
-            match connector.connect(server, timeout, Answers(sender.clone())).await {
+            match connector.connect(server, timeout, ResponseForwarder(sender.clone())).await {
                 Ok(link) => break link,
-                Err(failure) if failure.cause == Cause::Refusal && handshakes < HANDSHAKES_MAX => {
+                Err(failure)
+                    if failure.cause == ConnectFailureKind::Refusal && handshakes < HANDSHAKES_MAX =>
+                {
                     handshakes += 1
                 }
                 Err(failure) => return Err(Error::Unreachable { server, why: failure.why }),
             }
         };
-        Ok(Self { server, timeout, link, _connector: connector, answers, asked: 0 })
+        Ok(Self { server, timeout, link, _connector: connector, responses, last_request_id: 0 })
     }
 
     /// Whether the server can decode the requests that version 0.3.0 added.
@@ -54,11 +56,11 @@ impl Conversation {
 
     pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
-        self.asked += 1;
-        if self.link.send(Request { id: self.asked, body }) != Handed::Sent {
+        self.last_request_id += 1;
+        if self.link.send(Request { id: self.last_request_id, body }) != SendOutcome::Sent {
             return Err(unreachable("connection closed".into()));
         }
-        let answer = tokio::time::timeout(self.timeout, self.answers.recv()).await;
+        let answer = tokio::time::timeout(self.timeout, self.responses.recv()).await;
         let answer = answer.map_err(|_| Error::NoAnswer { deadline: self.timeout })?;
         let response = answer.ok_or_else(|| unreachable("connection closed".into()))?;
         match response.map_err(|error| Error::Protocol(error.to_string()))? {
@@ -72,12 +74,12 @@ impl Conversation {
 }
 
 /// Forwards responses to a channel, which closes when the connection ends and drops this listener.
-struct Answers(mpsc::UnboundedSender<Result<Response, WireError>>);
+struct ResponseForwarder(mpsc::UnboundedSender<Result<Response, WireError>>);
 
-impl Listener for Answers {
-    fn heard(&self, response: Result<Response, WireError>) {
+impl ConnectionListener for ResponseForwarder {
+    fn on_response(&self, response: Result<Response, WireError>) {
         let _gone = self.0.send(response);
     }
 
-    fn ended(&self) {}
+    fn on_closed(&self) {}
 }

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::init_addresses::{self, Reported};
-use super::init_plan::{self, Inspected, Step};
+use super::init_addresses::{self, ReportedAddresses};
+use super::init_plan::{self, InitStep, InspectedNode};
 use crate::clerk::error::{Error, chain};
 use crate::clerk::{Clerk, ConnectError, ConnectOptions};
 use crate::wire::addresses::{Addresses, WRONG_ADDRESSES};
@@ -21,7 +21,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Longer than `REQUEST_TIMEOUT`, because only the response to the bootstrap request shows that this call created the cluster.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Between two polls of the nodes.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The result of [`init`]: a cluster that serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -106,8 +106,12 @@ pub async fn init_with_progress(
     check(members)?;
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
     options.endpoint(&addresses)?;
-    let mut run =
-        Run { options, created: false, has_begun: false, waits_for: "not every node has answered".into() };
+    let mut run = InitRun {
+        options,
+        created: false,
+        has_begun: false,
+        waits_for: "not every node has answered".into(),
+    };
     let end = Instant::now().checked_add(timeout);
     let steps = async {
         loop {
@@ -115,7 +119,7 @@ pub async fn init_with_progress(
                 return Ok(cluster_id);
             }
             progress(&run.waits_for);
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     let ended = match end {
@@ -148,7 +152,7 @@ fn check(members: &[(u64, Address)]) -> Result<(), InitError> {
 }
 
 /// The state of one call of [`init`].
-struct Run<'a> {
+struct InitRun<'a> {
     options: &'a ConnectOptions,
     created: bool,
     /// A cluster was seen, or a request to bootstrap one was sent.
@@ -156,15 +160,15 @@ struct Run<'a> {
     waits_for: String,
 }
 
-impl Run<'_> {
+impl InitRun<'_> {
     /// Polls all nodes and takes the next step. Returns the cluster id once the cluster serves.
     async fn step(&mut self, members: &[(u64, Address)]) -> Result<Option<ClusterUuid>, InitError> {
         match init_plan::next(&inspect_all(members, self.options).await?)? {
-            Step::Bootstrap(init) => match check_addresses(&init, self.options).await? {
+            InitStep::Bootstrap(init) => match check_addresses(&init, self.options).await? {
                 Some(why) => self.waits_for = why,
                 None => self.bootstrap(init).await?,
             },
-            Step::AwaitRead(cluster_id, addresses) => {
+            InitStep::AwaitRead(cluster_id, addresses) => {
                 (self.has_begun, self.waits_for) =
                     (true, format!("waiting for cluster {cluster_id} to have a quorum"));
                 let clerk = Clerk::connect_pinned(&addresses, self.options, cluster_id)?
@@ -176,10 +180,10 @@ impl Run<'_> {
                 let serves = is_read && clerk.members().await.is_ok_and(|found| !depends_on_one(found));
                 return Ok(serves.then_some(cluster_id));
             }
-            Step::AwaitCluster(what) => {
+            InitStep::AwaitCluster(what) => {
                 (self.has_begun, self.waits_for) = (true, format!("waiting for {what}"))
             }
-            Step::AwaitNodes(why) => self.waits_for = why,
+            InitStep::AwaitNodes(why) => self.waits_for = why,
         }
         Ok(None)
     }
@@ -203,7 +207,7 @@ impl Run<'_> {
 async fn inspect_all(
     members: &[(u64, Address)],
     options: &ConnectOptions,
-) -> Result<BTreeMap<u64, Inspected>, InitError> {
+) -> Result<BTreeMap<u64, InspectedNode>, InitError> {
     let mut asking = tokio::task::JoinSet::new();
     for (id, address) in members.iter().cloned() {
         let options = options.clone();
@@ -226,7 +230,7 @@ async fn inspect_all(
 
 /// Dials the addresses on the nodes' command lines. Returns what to wait for, if anything.
 async fn check_addresses(init: &Init, options: &ConnectOptions) -> Result<Option<String>, InitError> {
-    let mut reported = Reported::new();
+    let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;
         let Some(addresses) = addresses_of(&member.address, options).await else {

@@ -12,10 +12,10 @@ use crate::wire::cluster::{BootstrapState, ClusterInfo, Init, InitialMember};
 use crate::wire::members::Address;
 
 /// The addresses of the listed nodes, by id. Nodes of version 0.3.0 do not report them.
-pub type Reported = BTreeMap<u64, Addresses>;
+pub type ReportedAddresses = BTreeMap<u64, Addresses>;
 
 /// The addresses that `init` has not dialled yet.
-pub fn to_dial(init: &Init, reported: &Reported) -> BTreeSet<Address> {
+pub fn to_dial(init: &Init, reported: &ReportedAddresses) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
     all.filter(|address| listed_at(init, address).is_none()).cloned().collect()
 }
@@ -26,7 +26,7 @@ pub fn to_dial(init: &Init, reported: &Reported) -> BTreeSet<Address> {
 /// A node advertises a wrong address, or the list lacks a node.
 pub fn check(
     init: &Init,
-    reported: &Reported,
+    reported: &ReportedAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
 ) -> Result<Option<String>, InitError> {
     let mut waits_for = None;
@@ -98,7 +98,7 @@ mod tests {
 
     /// Nodes 2 and 3 are listed, and have node 1 or 4 at `other:1` among their join addresses. Node 3 advertises `advertised`.
     fn plan(advertised: &str, is_confirmed: bool, at_other: Option<(u64, u8, BootstrapState)>) -> String {
-        let address = |words: &str| words.parse::<Address>().unwrap();
+        let address = |text: &str| text.parse::<Address>().unwrap();
         let member = |id: u8| InitialMember {
             incarnation: Incarnation { id: NodeId(id.into()), disk: DiskId([id; 16]) },
             address: address(&format!("10.0.0.{id}:1")),
@@ -110,7 +110,7 @@ mod tests {
             join: vec![address("10.0.0.2:1"), address("other:1")],
             wrong: Vec::new(),
         };
-        let reported = Reported::from([(2, node("10.0.0.2:1")), (3, node(advertised))]);
+        let reported = ReportedAddresses::from([(2, node("10.0.0.2:1")), (3, node(advertised))]);
         assert!(to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10.")));
         let info = |(node, disk, state)| {
             let disk = DiskId([disk; 16]);
@@ -127,8 +127,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn expect(plan: String, words: &str) {
-        assert!(plan.contains(words), "{plan}");
+    fn expect(plan: String, text: &str) {
+        assert!(plan.contains(text), "{plan}");
     }
 
     #[test]

@@ -9,11 +9,11 @@ use crate::wire::cluster::{BootstrapState, ClusterInfo, ClusterUuid, Init, Initi
 use crate::wire::members::{Address, Incarnation};
 
 /// A listed node's address, and its response or the reason why there is none.
-pub type Inspected = (Address, Result<ClusterInfo, String>);
+pub type InspectedNode = (Address, Result<ClusterInfo, String>);
 
 /// The next step of `init`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum InitStep {
     /// Send this request to its first member, then poll again.
     Bootstrap(Init),
     /// A cluster exists on the nodes at these addresses: `init` is done once it serves a read.
@@ -28,7 +28,7 @@ pub enum Step {
 ///
 /// # Errors
 /// The nodes cannot form one cluster in their present state.
-pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
+pub fn next(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, InitError> {
     let answered =
         || nodes.iter().filter_map(|(id, (address, info))| Some((*id, address, info.as_ref().ok()?)));
     if let Some((id, address, info)) = answered().find(|(id, _, info)| info.node != *id) {
@@ -49,15 +49,15 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
     }
     let in_state = |state| answered().find(move |(.., info)| info.state == state).map(|(id, ..)| id);
     if let Some(id) = in_state(BootstrapState::Initializing) {
-        return Ok(Step::AwaitCluster(format!(
+        return Ok(InitStep::AwaitCluster(format!(
             "all initial members to join the cluster that node {id} bootstrapped, with their original data directories"
         )));
     }
     if let Some((.., id)) = first {
-        return Ok(Step::AwaitRead(id, with_id().map(|(_, address, _)| address.clone()).collect()));
+        return Ok(InitStep::AwaitRead(id, with_id().map(|(_, address, _)| address.clone()).collect()));
     }
     if let Some(id) = in_state(BootstrapState::HasLog) {
-        return Ok(Step::AwaitCluster(format!(
+        return Ok(InitStep::AwaitCluster(format!(
             "the cluster of node {id} to elect a leader and commit its id"
         )));
     }
@@ -72,13 +72,13 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
         )));
     }
     if let Some(id) = in_state(BootstrapState::AwaitsLeader) {
-        return Ok(Step::AwaitNodes(format!(
+        return Ok(InitStep::AwaitNodes(format!(
             "node {id} is empty, and has heard of a cluster: start that cluster's members; to bootstrap a new one instead, stop all \
              nodes and give each a new data directory"
         )));
     }
     // Every node must respond: an unreachable node may hold the only remaining log.
-    let member = |(id, (address, info)): (&u64, &Inspected)| match info {
+    let member = |(id, (address, info)): (&u64, &InspectedNode)| match info {
         Ok(info) => Ok(InitialMember {
             incarnation: Incarnation { id: NodeId(*id), disk: info.disk },
             address: address.clone(),
@@ -88,9 +88,9 @@ pub fn next(nodes: &BTreeMap<u64, Inspected>) -> Result<Step, InitError> {
     };
     let members = nodes.iter().map(member).collect::<Result<_, _>>();
     let wait = |why| {
-        Step::AwaitNodes(format!("{why}; it may hold the cluster, so start it rather than leave it out"))
+        InitStep::AwaitNodes(format!("{why}; it may hold the cluster, so start it rather than leave it out"))
     };
-    Ok(members.map_or_else(wait, |members| Step::Bootstrap(Init { members })))
+    Ok(members.map_or_else(wait, |members| InitStep::Bootstrap(Init { members })))
 }
 
 #[cfg(test)]
@@ -102,8 +102,8 @@ mod tests {
 
     /// Nodes 1, 2, … in these states and with cluster ids of these bytes; `None` does not answer.
     fn plan(nodes: &[Option<(BootstrapState, Option<u8>)>]) -> String {
-        let inspected = |(node, said): (u64, &Option<(BootstrapState, Option<u8>)>)| {
-            let info = said.map(|(state, id)| {
+        let inspected = |(node, reported_state): (u64, &Option<(BootstrapState, Option<u8>)>)| {
+            let info = reported_state.map(|(state, id)| {
                 let cluster_id = id.map(|byte| ClusterUuid::from_bytes([byte; 16]));
                 ClusterInfo {
                     node,
@@ -120,8 +120,8 @@ mod tests {
     }
 
     #[track_caller]
-    fn check(nodes: &[Option<(BootstrapState, Option<u8>)>], words: &str) {
-        assert!(plan(nodes).contains(words), "{}", plan(nodes));
+    fn check(nodes: &[Option<(BootstrapState, Option<u8>)>], text: &str) {
+        assert!(plan(nodes).contains(text), "{}", plan(nodes));
     }
 
     #[test]

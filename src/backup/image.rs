@@ -11,7 +11,7 @@ use raftmap_storage::types::Index;
 
 use crate::admin::Conversation;
 use crate::clerk::Clerk;
-use crate::clerk::connection::direct::OwnNode;
+use crate::clerk::connection::direct::LocalNodeConnection;
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::Error;
 use crate::raft::membership::configuration::{ClusterUuid, Configuration};
@@ -90,7 +90,7 @@ pub(super) struct HeldImage {
 /// A connection to the member that provides the image.
 pub(super) enum ImageSource {
     Remote(Conversation),
-    InProcess(OwnNode),
+    InProcess(LocalNodeConnection),
 }
 
 impl ImageSource {
@@ -118,7 +118,7 @@ impl ImageSource {
 type EndpointFactory<'a> = &'a (dyn Fn(SocketAddr) -> Result<ClientEndpoint, Error> + Sync);
 
 /// Gets an image from the node of `clerk`, once that has applied all acknowledged writes.
-pub(super) async fn hold_in_process(clerk: &Clerk, node: OwnNode) -> Result<HeldImage, Error> {
+pub(super) async fn hold_in_process(clerk: &Clerk, node: LocalNodeConnection) -> Result<HeldImage, Error> {
     let at_least = Index(clerk.read_index().await?);
     let held = ImageSource::InProcess(node).request_image(at_least, clerk.deadline()).await?;
     match cluster_id_in(&held.configuration).zip(clerk.cluster_id()) {

@@ -8,7 +8,7 @@ use raftmap_storage::table::Record;
 
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
-use crate::kv::{Outline, Page, Restore, RestoreError, Scan, StateMachine};
+use crate::kv::{SnapshotOutline, Page, SnapshotDecoder, RestoreError, Scan, StateMachine};
 use crate::progress::{Progress, Reporter, Step};
 use crate::source;
 
@@ -38,7 +38,7 @@ pub fn check_with_progress(
 pub struct Checked {
     path: PathBuf,
     reader: Reader,
-    outline: Outline,
+    outline: SnapshotOutline,
 }
 
 impl Checked {
@@ -54,7 +54,7 @@ impl Checked {
     }
 
     pub(super) fn read(file: &Path, progress: &Reporter) -> Result<Self, BackupError> {
-        let (reader, mut restore) = (source::open_backup(file, progress)?, Restore::for_tables());
+        let (reader, mut restore) = (source::open_backup(file, progress)?, SnapshotDecoder::for_tables());
         let mut has_read = progress.byte_counter(Step::Reading, reader.content_len());
         for chunk in reader.content() {
             restore.feed(&chunk.inspect(|chunk| has_read(chunk.len()))?).map_err(content_error(file))?;
@@ -94,7 +94,7 @@ impl Checked {
         mut visit: impl FnMut(Record<'_>, Option<Duration>) -> Result<(), E>,
     ) -> Result<Result<(), E>, BackupError> {
         let mut has_read = progress.byte_counter(Step::Reading, self.reader.content_len());
-        let (mut restore, mut visited) = (Restore::for_tables(), Ok(()));
+        let (mut restore, mut visited) = (SnapshotDecoder::for_tables(), Ok(()));
         let mut chunks = self.reader.content();
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
             let pass = |pair: Record<'_>| {
@@ -132,7 +132,7 @@ impl Contents {
     /// See [`BackupError`].
     pub fn open(file: &Path) -> Result<Self, BackupError> {
         let reader = source::open_backup(file, &Reporter::default())?;
-        let mut restore = Restore::new();
+        let mut restore = SnapshotDecoder::new();
         for chunk in reader.content() {
             restore.feed(&chunk?).map_err(content_error(file))?;
         }
@@ -147,7 +147,7 @@ impl Contents {
 
     /// A page of pairs, as [`Clerk::scan`](crate::Clerk::scan) returns it.
     pub fn scan(&self, scan: &Scan) -> Page {
-        // Only a read of a table can fail, and `Restore::new` builds no map with tables.
+        // Only a read of a table can fail, and `SnapshotDecoder::new` builds no map with tables.
         self.map.scan(scan).unwrap_or_default()
     }
 

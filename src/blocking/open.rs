@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::pin::{Pin, pin};
 
 use super::Map;
-use super::runtime::{Runtime, Stop};
+use super::runtime::{Runtime, StopMode};
 use crate::cluster::Fault;
 use crate::errors::{ConnectError, StartError};
 use crate::{Address, Clerk, ConnectOptions, Node, NodeOptions, OpenOptions};
@@ -88,12 +88,12 @@ impl Map {
     /// # Errors
     /// The node had stopped by itself, for this reason. Or this process is a forked child, which leaves the map open.
     pub fn close(self) -> Result<(), Fault> {
-        self.runtime.close(Stop::Gracefully)
+        self.runtime.close(StopMode::Gracefully)
     }
 
     /// Ends the map at once, as SIGKILL would: nothing is flushed, and the session stays open. Returns once the directory is
     /// unlocked. Other handles fail as after [`close`](Self::close). For testing code that uses the map: see [`Node::crash`].
     pub fn crash(self) {
-        let _logged_already = self.runtime.close(Stop::AtOnce);
+        let _logged_already = self.runtime.close(StopMode::AtOnce);
     }
 }

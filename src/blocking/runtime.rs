@@ -18,21 +18,21 @@ use crate::settings::DEFAULT_DEADLINE;
 use crate::{Clerk, Error, Node, Result};
 
 /// How long a close waits for a cluster to answer the last writes and to close the session.
-const WIND_DOWN: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Shared by all handles of one map.
 #[derive(Clone, Debug)]
 pub(super) struct Runtime {
-    inner: ProcessBound<Arc<Inner>>,
+    inner: ProcessBound<Arc<RuntimeInner>>,
     /// `None` in a handle that does not keep the map open.
     _open: Option<Arc<CloseOnDrop>>,
 }
 
 #[derive(Debug)]
-struct Inner {
+struct RuntimeInner {
     clerk: Clerk,
     /// `None` once the map is closed. Calls in progress hold their own references, and the last of them ends the threads.
-    running: Mutex<Option<Running>>,
+    running: Mutex<Option<RunningParts>>,
     /// `None` for a client of a cluster.
     node: Option<(Weak<Node>, Monitor)>,
     executor: Weak<Executor>,
@@ -42,14 +42,14 @@ struct Inner {
 }
 
 /// The embedded node, if there is one, and the client's thread.
-type Running = (Option<Arc<Node>>, Arc<Executor>);
+type RunningParts = (Option<Arc<Node>>, Arc<Executor>);
 
 /// A client, and its node if that is embedded.
-type Opened = (Clerk, Option<Node>);
+type OpenedMap = (Clerk, Option<Node>);
 
 // A panic of the caller leaves nothing here half done.
-impl UnwindSafe for Inner {}
-impl RefUnwindSafe for Inner {}
+impl UnwindSafe for RuntimeInner {}
+impl RefUnwindSafe for RuntimeInner {}
 
 #[derive(Debug)]
 struct CloseOnDrop(Runtime);
@@ -61,7 +61,7 @@ pub(super) trait Wraps<T> {
 
 /// How a map ends.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Stop {
+pub(super) enum StopMode {
     Gracefully,
     AtOnce,
 }
@@ -69,7 +69,7 @@ pub(super) enum Stop {
 impl Runtime {
     /// Starts the client's thread, and makes a client with it, and perhaps its node.
     pub(super) fn start<E: Send>(
-        open: Pin<&mut (dyn Future<Output = Result<Opened, E>> + Send)>,
+        open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
         with_context(|| {
             let executor = Arc::new(Executor::start()?);
@@ -78,7 +78,7 @@ impl Runtime {
     }
 
     fn new(clerk: Clerk, node: Option<Arc<Node>>, executor: Arc<Executor>) -> Self {
-        let inner = ProcessBound::new(Arc::new(Inner {
+        let inner = ProcessBound::new(Arc::new(RuntimeInner {
             clerk,
             node: node.as_ref().map(|node| (Arc::downgrade(node), node.monitor())),
             executor: Arc::downgrade(&executor),
@@ -114,7 +114,7 @@ impl Runtime {
     }
 
     /// Returns once the map is closed, also if another thread is closing it.
-    pub(super) fn close(&self, stop: Stop) -> Result<(), Fault> {
+    pub(super) fn close(&self, stop: StopMode) -> Result<(), Fault> {
         if self.inner.is_forked() {
             return Err(StopReason::Forked.into());
         }
@@ -183,7 +183,7 @@ impl Runtime {
     }
 }
 
-impl Inner {
+impl RuntimeInner {
     /// Every blocking call waits here.
     fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         match self.executor() {
@@ -197,23 +197,23 @@ impl Inner {
         if self.clerk.is_forked() { None } else { self.executor.upgrade() }
     }
 
-    async fn close(&self, stop: Stop) -> Result<(), Fault> {
+    async fn close(&self, stop: StopMode) -> Result<(), Fault> {
         let running = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
         let Some((node, _executor)) = running else { return Ok(()) };
         let stopped = match (stop, node) {
-            (Stop::Gracefully, node) => {
+            (StopMode::Gracefully, node) => {
                 node.iter().for_each(|node| node.announce_stop());
                 self.clerk
-                    .wind_down(if self.clerk.is_private() { DEFAULT_DEADLINE } else { WIND_DOWN })
+                    .wind_down(if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLOSE_TIMEOUT })
                     .await;
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
             }
-            (Stop::AtOnce, Some(node)) => {
+            (StopMode::AtOnce, Some(node)) => {
                 self.clerk.close();
                 node.stop_at_once();
                 node.stopped().await.map_or(Ok(()), Err)
             }
-            (Stop::AtOnce, None) => Ok(()),
+            (StopMode::AtOnce, None) => Ok(()),
         };
         self.clerk.close();
         stopped
@@ -222,6 +222,6 @@ impl Inner {
 
 impl Drop for CloseOnDrop {
     fn drop(&mut self) {
-        let _logged_already = self.0.close(Stop::Gracefully);
+        let _logged_already = self.0.close(StopMode::Gracefully);
     }
 }

@@ -50,18 +50,18 @@ impl Map {
 
 /// What the async call and the caller's thread pass to each other.
 #[expect(clippy::large_enum_variant, reason = "a call has only one")]
-enum Turn {
+enum Handoff {
     Call,
     Run(crate::Attempt),
     Ran { is_ok: bool },
 }
 
-enum Failure {
+enum TransactFailure {
     Body,
     Call(Error),
 }
 
-impl From<Error> for Failure {
+impl From<Error> for TransactFailure {
     fn from(error: Error) -> Self {
         Self::Call(error)
     }
@@ -75,31 +75,39 @@ impl Runtime {
     ) -> Result<T, E> {
         let mut last = None;
         match (self.take_turns(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()), last) {
-            (Err(Failure::Call(error)), _) => Err(error.into()),
-            (Ok(()) | Err(Failure::Body), last) => last.unwrap_or_else(|| unreachable!("the body has run")),
+            (Err(TransactFailure::Call(error)), _) => Err(error.into()),
+            (Ok(()) | Err(TransactFailure::Body), last) => {
+                last.unwrap_or_else(|| unreachable!("the body has run"))
+            }
         }
     }
 
     /// Polls the async call until it wants `body` to run, runs that, and polls on.
-    fn take_turns(&self, clerk: &Clerk, body: &mut dyn FnMut(crate::Attempt) -> bool) -> Result<(), Failure> {
-        let (_running, turn) = (self.keep_running(), Mutex::new(Turn::Call));
+    fn take_turns(
+        &self,
+        clerk: &Clerk,
+        body: &mut dyn FnMut(crate::Attempt) -> bool,
+    ) -> Result<(), TransactFailure> {
+        let (_running, turn) = (self.keep_running(), Mutex::new(Handoff::Call));
         let swap = |next| std::mem::replace(&mut *turn.lock().unwrap_or_else(PoisonError::into_inner), next);
         let mut call = pin!(clerk.transact(|attempt| {
             let mut attempt = Some(attempt);
-            poll_fn(move |_| match swap(attempt.take().map_or(Turn::Call, Turn::Run)) {
-                Turn::Ran { is_ok } => Poll::Ready(if is_ok { Ok(()) } else { Err(Failure::Body) }),
-                Turn::Call | Turn::Run(_) => Poll::Pending,
+            poll_fn(move |_| match swap(attempt.take().map_or(Handoff::Call, Handoff::Run)) {
+                Handoff::Ran { is_ok } => {
+                    Poll::Ready(if is_ok { Ok(()) } else { Err(TransactFailure::Body) })
+                }
+                Handoff::Call | Handoff::Run(_) => Poll::Pending,
             })
         }));
         loop {
             clerk.check_usable()?;
-            let step = poll_fn(|context| match (call.as_mut().poll(context), swap(Turn::Call)) {
+            let step = poll_fn(|context| match (call.as_mut().poll(context), swap(Handoff::Call)) {
                 (Poll::Ready(ended), _) => Poll::Ready(ended.map(|()| None)),
-                (Poll::Pending, Turn::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
-                (Poll::Pending, Turn::Call | Turn::Ran { .. }) => Poll::Pending,
+                (Poll::Pending, Handoff::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
+                (Poll::Pending, Handoff::Call | Handoff::Ran { .. }) => Poll::Pending,
             });
             let Some(attempt) = self.call_timed(step)? else { return Ok(()) };
-            swap(Turn::Ran { is_ok: body(attempt) });
+            swap(Handoff::Ran { is_ok: body(attempt) });
         }
     }
 }

@@ -13,7 +13,7 @@ use super::Clerk;
 use super::error::{Error, Result};
 
 /// Between two looks at the writes that are still in flight.
-const PAUSE: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
 impl Clerk {
     /// Fails if this client is closed, or was inherited through a fork. Takes no lock.
@@ -54,7 +54,7 @@ impl Clerk {
         self.shared.refuse_calls();
         let leave = async {
             while self.shared.act(|state, _| state.machine.has_writes_in_flight()) {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             let (sender, closed) = oneshot::channel();
             self.shared.act(|state, now| {

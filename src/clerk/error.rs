@@ -232,7 +232,7 @@ pub enum Limit {
 }
 
 /// The transient limits, with their messages in [`Error::Busy`].
-const PASSING: [(Limit, &str); 7] = [
+const BUSY_MESSAGES: [(Limit, &str); 7] = [
     (Limit::Calls, "this client has 65,536 calls in flight: start fewer at once"),
     (Limit::Writes, "this client has 1,024 writes without a response: start fewer at once"),
     (
@@ -250,8 +250,10 @@ impl Error {
     /// unrecognized message from a server of another version.
     pub fn limit(&self) -> Option<Limit> {
         match self {
-            Self::Busy(said) => PASSING.iter().find(|(_, words)| words == said).map(|(limit, _)| *limit),
-            Self::TooLarge(words) => limit_of(words),
+            Self::Busy(text) => {
+                BUSY_MESSAGES.iter().find(|(_, message)| message == text).map(|(limit, _)| *limit)
+            }
+            Self::TooLarge(message) => limit_of(message),
             _ => None,
         }
     }
@@ -302,8 +304,9 @@ impl Error {
 
     /// The error for a transient limit.
     pub(crate) fn busy(limit: Limit) -> Self {
-        let words = PASSING.iter().find(|(passing, _)| *passing == limit).map(|(_, words)| *words);
-        Self::Busy(words.unwrap_or("a limit is reached"))
+        let message =
+            BUSY_MESSAGES.iter().find(|(passing, _)| *passing == limit).map(|(_, message)| *message);
+        Self::Busy(message.unwrap_or("a limit is reached"))
     }
 }
 

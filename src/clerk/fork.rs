@@ -9,9 +9,9 @@ use forkguard::atfork::Guard;
 
 /// The process in which something was made. `None`: the system had no memory to register a fork handler.
 #[derive(Clone, Debug)]
-pub(crate) struct Origin(Option<Guard>);
+pub(crate) struct ProcessOrigin(Option<Guard>);
 
-impl Origin {
+impl ProcessOrigin {
     pub(crate) fn here() -> Self {
         Self(Guard::try_new().ok())
     }
@@ -28,12 +28,12 @@ impl Origin {
 pub(crate) struct ProcessBound<T> {
     /// `None` only during the drop.
     value: Option<T>,
-    origin: Origin,
+    origin: ProcessOrigin,
 }
 
 impl<T> ProcessBound<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Some(value), origin: Origin::here() }
+        Self { value: Some(value), origin: ProcessOrigin::here() }
     }
 
     #[inline]

@@ -54,26 +54,26 @@ use raftmap_storage::types::Index;
 
 pub(super) use self::batches::BATCHED_BYTES_MAX;
 use self::batches::Batches;
-use self::calls::{Call, Calls, Change, State, What};
-use self::cluster::Cluster;
+use self::calls::{Call, CallKind, CallState, Calls, WritePayload};
+use self::cluster::CurrentCluster;
 pub use self::cluster::ServerInfo;
 use self::id_map::IdMap;
-pub use self::lent::{Lent, LentClock, ReadFloor};
-use self::members::Lessons;
+pub use self::lent::{LentClock, LentMap, ReadFloor};
+use self::members::MemberRefresh;
 pub(super) use self::read_snapshots::CLOSE_TIMEOUT;
-use self::read_snapshots::Holders;
+use self::read_snapshots::ReadSnapshotHolders;
 pub use self::reads::Reads;
-use self::sequences::Numbers;
+use self::sequences::SequenceNumbers;
 use self::servers::Servers;
-pub use self::servers::{Cause, ServerAddress, ServerId, Unreached};
-use self::sessions::Opening;
+pub use self::servers::{ConnectFailure, ConnectFailureKind, ServerAddress, ServerId};
+use self::sessions::SessionOpening;
 use super::error::Limit;
-use crate::kv::{Command, SessionId, Transaction, Unencoded};
+use crate::kv::{Command, SessionId, Transaction, UnencodedWrite};
 use crate::wire::client::{Answer, Ask, Refusal, Request};
 use crate::wire::members::{Address, AdminError};
 
 /// The first and the longest pause of the exponential backoff while the leader is at a limit.
-const BUSY_PAUSES: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
+const BUSY_BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(160));
 /// The deadline of a call that has none, and the time of a timer that is not armed.
 pub(crate) const NEVER: Duration = Duration::MAX;
 /// The most calls in flight per client, including those with an unknown outcome. Further calls are refused without being sent.
@@ -99,12 +99,12 @@ pub enum Output {
     /// Send the request on the server's connection.
     Send(ServerId, Request),
     /// The call has ended.
-    Finish(CallId, Ending),
+    Finish(CallId, CallOutcome),
 }
 
 /// Why a request did not leave this process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Unsent {
+pub enum UnsentReason {
     /// The connection is up, but its send queue is full.
     NoRoom,
     /// The connection is gone; a call of `link_down` follows.
@@ -113,7 +113,7 @@ pub enum Unsent {
 
 /// How a call ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Ending {
+pub enum CallOutcome {
     /// Done, with this response.
     Done(Answer),
     /// Definitely not done.
@@ -145,32 +145,32 @@ pub enum Ending {
 
 /// The client's state machine.
 #[derive(Debug)]
-pub struct Machine {
+pub struct ClientMachine {
     servers: Servers,
-    cluster: Cluster,
-    numbers: Numbers,
+    cluster: CurrentCluster,
+    numbers: SequenceNumbers,
     /// Why the latest attempt to open a session was refused.
-    unopened: Option<Refusal>,
+    open_refusal: Option<Refusal>,
     /// The request to open a session, while one is in flight.
-    opening: Option<Opening>,
+    opening: Option<SessionOpening>,
     open_not_before: Duration,
     calls: Calls,
     batches: Batches,
-    lessons: Lessons,
-    holders: Holders,
+    member_refresh: MemberRefresh,
+    holders: ReadSnapshotHolders,
     /// The unanswered probes of a search for the leader: at most one request for each server.
     probes: BTreeMap<ServerId, u64>,
     requests: IdMap<u64, CallId>,
     /// The highest log index known to this client, from its own responses or through `saw`.
     seen: Index,
     /// The highest log index in this client's own responses.
-    told: Index,
-    /// The first call that began after `saw` last reported an index above `told`.
+    seen_in_responses: Index,
+    /// The first call that began after `saw` last reported an index above `seen_in_responses`.
     first_since_saw: CallId,
     /// When the latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
     confirmed: Option<Duration>,
     /// A stale read found no server that had applied `seen`, and no response since was up to date.
-    looked_in_vain: bool,
+    found_no_fresh_server: bool,
     /// Every server has permanently refused this client, and none has accepted it since.
     is_refused_by_all: bool,
     is_read_only: bool,
@@ -182,7 +182,7 @@ pub struct Machine {
     now: Duration,
 }
 
-impl Machine {
+impl ClientMachine {
     /// Needs at least one server. At most `window` writes may have a sequence number and no response. Numbers start at 1.
     pub fn new(servers: Vec<ServerAddress>, window: u64) -> Self {
         Self::with_random(servers, window, || 0)
@@ -197,22 +197,22 @@ impl Machine {
     ) -> Self {
         Self {
             servers: Servers::new(servers),
-            cluster: Cluster::default(),
-            numbers: Numbers::new(window, random),
-            unopened: None,
+            cluster: CurrentCluster::default(),
+            numbers: SequenceNumbers::new(window, random),
+            open_refusal: None,
             opening: None,
             open_not_before: Duration::ZERO,
             calls: Calls::default(),
             batches: Batches::default(),
-            lessons: Lessons::default(),
-            holders: Holders::default(),
+            member_refresh: MemberRefresh::default(),
+            holders: ReadSnapshotHolders::default(),
             probes: BTreeMap::new(),
             requests: IdMap::default(),
             seen: Index(0),
-            told: Index(0),
+            seen_in_responses: Index(0),
             first_since_saw: CallId(0),
             confirmed: None,
-            looked_in_vain: false,
+            found_no_fresh_server: false,
             is_refused_by_all: false,
             is_read_only: false,
             is_private: false,
@@ -238,7 +238,7 @@ impl Machine {
         let call = self.calls.due_at();
         let link = Some(()).filter(|()| !self.calls.are_sent() && !self.servers.current_is_up());
         let link = link.and_then(|()| self.servers.connect_at(self.now));
-        [call, link, self.batches.due_at(), self.opening_due_at(), self.lessons.due_at()]
+        [call, link, self.batches.due_at(), self.opening_due_at(), self.member_refresh.due_at()]
             .into_iter()
             .flatten()
             .chain(self.servers.search_due_at())
@@ -285,34 +285,42 @@ impl Machine {
 
     /// Starts a write.
     pub fn write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
-        self.write_in_batch(now, deadline, Unencoded::Command((&command).into())).unwrap_or_else(|| {
-            self.begin(now, deadline, What::Write { number: None, change: Change::Command(command) })
+        self.write_in_batch(now, deadline, UnencodedWrite::Command((&command).into())).unwrap_or_else(|| {
+            self.begin(
+                now,
+                deadline,
+                CallKind::Write { number: None, change: WritePayload::Command(command) },
+            )
         })
     }
 
     /// Starts a transaction.
     pub fn transact(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
-        self.write_in_batch(now, deadline, Unencoded::Transaction(&transaction)).unwrap_or_else(|| {
-            self.begin(now, deadline, What::Write { number: None, change: Change::Transaction(transaction) })
+        self.write_in_batch(now, deadline, UnencodedWrite::Transaction(&transaction)).unwrap_or_else(|| {
+            self.begin(
+                now,
+                deadline,
+                CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
+            )
         })
     }
 
     /// Starts a transaction that renews TTLs. It gets the next free sequence number ahead of all waiting writes, and is exempt
     /// from the limit on calls: a backlog of writes must not cost the client its locks.
     pub fn renew(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
-        let what = What::Write { number: None, change: Change::Transaction(transaction) };
+        let what = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
         self.insert(now, Call::new(what, deadline).urgent())
     }
 
     /// Starts a query about the cluster, or an admin request.
     pub fn ask(&mut self, now: Duration, deadline: Duration, ask: Ask) -> CallId {
-        self.begin(now, deadline, What::NodeInfo(ask))
+        self.begin(now, deadline, CallKind::NodeInfo(ask))
     }
 
     /// Closes the session. Done at once if there is none.
     pub fn close_session(&mut self, now: Duration, deadline: Duration) -> CallId {
         let session = self.numbers.id();
-        self.begin(now, deadline, What::Close(session))
+        self.begin(now, deadline, CallKind::Close(session))
     }
 
     /// Retries a call that ended as `Unknown`, with the same sequence number.
@@ -324,12 +332,12 @@ impl Machine {
         let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked()) else { return };
         // A cluster change has removed its sequence number.
         if parked.doubtful && !parked.is_numbered_write() {
-            return self.finish(call, Ending::Expired);
+            return self.finish(call, CallOutcome::Expired);
         }
         // There may be room by now.
         parked.void.iter_mut().for_each(|void| void.is_next = false);
         self.calls.set_deadline(call, deadline);
-        self.calls.set_state(call, State::Ready);
+        self.calls.set_state(call, CallState::Ready);
         self.pump();
     }
 
@@ -342,7 +350,7 @@ impl Machine {
         self.pump();
     }
 
-    fn begin(&mut self, now: Duration, deadline: Duration, what: What) -> CallId {
+    fn begin(&mut self, now: Duration, deadline: Duration, what: CallKind) -> CallId {
         self.insert(now, Call::new(what, deadline))
     }
 
@@ -351,13 +359,13 @@ impl Machine {
         let id = CallId(self.next_call);
         self.next_call += 1;
         if self.is_read_only && call.what.changes_map() {
-            self.outputs.push(Output::Finish(id, Ending::ReadOnly));
+            self.outputs.push(Output::Finish(id, CallOutcome::ReadOnly));
             return id;
         }
         // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
         let is_exempt = call.is_urgent() || self.waits_for_ever(call.deadline());
         if self.calls.len() + self.batches.writes() >= CALLS_MAX && !is_exempt {
-            self.outputs.push(Output::Finish(id, Ending::Full(Limit::Calls)));
+            self.outputs.push(Output::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
         }
         self.calls.insert(id, call);
@@ -370,13 +378,13 @@ impl Machine {
         for request in &call.attempts {
             self.requests.remove(request);
         }
-        if let What::Write { number: Some(number), .. } = call.what {
+        if let CallKind::Write { number: Some(number), .. } = call.what {
             self.numbers.resolved(number);
         }
         self.holders.ended(&call.what);
     }
 
-    fn finish(&mut self, id: CallId, ending: Ending) {
+    fn finish(&mut self, id: CallId, ending: CallOutcome) {
         self.remove(id);
         self.outputs.push(Output::Finish(id, ending));
     }
@@ -409,23 +417,23 @@ impl Machine {
             return self.give_up(id);
         }
         match *call.state() {
-            State::Pausing(_) => self.calls.set_state(id, State::Ready),
-            State::Sent { server, at, .. } => self.check_attempt(id, server, at),
+            CallState::Pausing(_) => self.calls.set_state(id, CallState::Ready),
+            CallState::Sent { server, at, .. } => self.check_attempt(id, server, at),
             // In these states the only timer is the deadline.
-            State::Ready | State::Blocked | State::Parked => {}
+            CallState::Ready | CallState::Blocked | CallState::Parked => {}
         }
     }
 
     /// The call ends without a response, which may make its server suspect.
     fn stop_waiting(&mut self, id: CallId) {
-        if let Some(&State::Sent { server, .. }) = self.calls.get(id).map(Call::state) {
+        if let Some(&CallState::Sent { server, .. }) = self.calls.get(id).map(Call::state) {
             self.servers.gave_up(self.now, server);
         }
     }
 
     fn check_attempt(&mut self, id: CallId, server: ServerId, at: Duration) {
         if let Some(check) = self.servers.patience(self.now, server, at) {
-            return self.calls.set_state(id, State::Sent { server, at, check });
+            return self.calls.set_state(id, CallState::Sent { server, at, check });
         }
         if let Some(call) = self.calls.get_mut(id) {
             call.doubtful = true;
@@ -434,26 +442,26 @@ impl Machine {
             self.recall_waiting(server);
         }
         self.servers.leave(self.now, server);
-        self.calls.set_state(id, State::Ready);
+        self.calls.set_state(id, CallState::Ready);
     }
 
     /// Resends the long polls that wait at a silent server. They would otherwise notice the silence only when their wait is over.
     fn recall_waiting(&mut self, silent: ServerId) {
-        let waits = |call: &Call| matches!(*call.state(), State::Sent { server, at, .. } if server == silent && at > self.now);
+        let waits = |call: &Call| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
         let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
-        waiting.into_iter().for_each(|id| self.calls.set_state(id, State::Ready));
+        waiting.into_iter().for_each(|id| self.calls.set_state(id, CallState::Ready));
     }
 
     /// Pauses the call with exponential backoff.
     fn pause_longer(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let pause = BUSY_PAUSES.0 * 2u32.saturating_pow(call.pauses.min(5));
+        let pause = BUSY_BACKOFF.0 * 2u32.saturating_pow(call.pauses.min(5));
         call.pauses = call.pauses.saturating_add(1);
-        self.pause(id, pause.min(BUSY_PAUSES.1));
+        self.pause(id, pause.min(BUSY_BACKOFF.1));
     }
 
     fn pause(&mut self, id: CallId, pause: Duration) {
-        self.calls.set_state(id, State::Pausing(self.now + pause));
+        self.calls.set_state(id, CallState::Pausing(self.now + pause));
     }
 
     // ---- Sending ----
@@ -485,8 +493,10 @@ impl Machine {
         let (body, is_since_0_4) = self.readable_by(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
         if body.is_since_0_3() && !self.servers.is_since_0_3(server) || body.is_since_0_4() && !is_since_0_4 {
-            return self
-                .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })));
+            return self.finish(
+                id,
+                CallOutcome::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })),
+            );
         }
         let is_unidentified = self.is_unidentified(server);
         let body = if is_unidentified { cluster::confirmed(body) } else { body };
@@ -498,7 +508,7 @@ impl Machine {
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
         let at = self.now + call.what.wait();
-        self.calls.set_state(id, State::Sent { server, at, check: self.first_check(at) });
+        self.calls.set_state(id, CallState::Sent { server, at, check: self.first_check(at) });
         if at == self.now {
             self.servers.asked(self.now, server);
         }
@@ -508,16 +518,16 @@ impl Machine {
     /// The request for this call. `None`: the call waits for a sequence number, or has ended.
     fn question(&mut self, id: CallId) -> Option<Ask> {
         match &self.calls.get(id)?.what {
-            What::Write { .. } => self.numbered_write(id),
-            What::Read { query, .. } => Some(Ask::Read(query.clone())),
-            What::ReadAt { query, at_least, .. } => {
+            CallKind::Write { .. } => self.numbered_write(id),
+            CallKind::Read { query, .. } => Some(Ask::Read(query.clone())),
+            CallKind::ReadAt { query, at_least, .. } => {
                 Some(Ask::ReadAt { at_least: *at_least, query: query.clone() })
             }
-            What::NodeInfo(ask) => Some(ask.clone()),
-            What::Stale { query, .. } => Some(Ask::Stale(query.clone())),
-            What::Close(Some(session)) => Some(Ask::Close { session: *session }),
-            What::Close(None) => {
-                self.finish(id, Ending::Done(Answer::Closed));
+            CallKind::NodeInfo(ask) => Some(ask.clone()),
+            CallKind::Stale { query, .. } => Some(Ask::Stale(query.clone())),
+            CallKind::Close(Some(session)) => Some(Ask::Close { session: *session }),
+            CallKind::Close(None) => {
+                self.finish(id, CallOutcome::Done(Answer::Closed));
                 None
             }
         }
@@ -529,7 +539,7 @@ impl Machine {
     }
 
     /// Reports that a request was not sent: once for each of its [`ids`](Request::ids). It cannot have had an effect, so it does not make its call doubtful.
-    pub fn unsent(&mut self, now: Duration, request: u64, why: Unsent) {
+    pub fn unsent(&mut self, now: Duration, request: u64, why: UnsentReason) {
         self.pass_to(now);
         self.split_batch_of_request(request);
         self.opening_unsent(request);
@@ -541,11 +551,11 @@ impl Machine {
             return;
         }
         match why {
-            Unsent::NoRoom => {
-                call.set_back(Ending::Full(Limit::Sending));
+            UnsentReason::NoRoom => {
+                call.set_back(CallOutcome::Full(Limit::Sending));
                 self.pause_longer(id);
             }
-            Unsent::NoLink => self.calls.set_state(id, State::Ready),
+            UnsentReason::NoLink => self.calls.set_state(id, CallState::Ready),
         }
     }
 }

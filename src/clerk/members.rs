@@ -10,18 +10,18 @@ use raftmap_storage::types::NodeId;
 
 use super::deadline::Countdown;
 use super::error::{Error, Result};
-use super::machine::Ending;
-use super::{Clerk, Forget, unexpected};
+use super::machine::CallOutcome;
+use super::{Clerk, ForgetOnDrop, unexpected};
 use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{Address, AdminError, AdminRequest, MemberRole, MemberStatus, Members};
 
 /// Between two polls for whether a change is final.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A voter counts as down if the leader has heard another one this many milliseconds more recently.
-const SILENT_MS: u64 = 1_000;
+const VOTER_DOWN_AFTER_MS: u64 = 1_000;
 
 /// Why a membership change or another admin request failed.
 #[derive(Debug, thiserror::Error)]
@@ -122,7 +122,7 @@ impl Clerk {
             left.read_index().await?;
             match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Members)).await? {
                 Answer::Members(members) if members.leader == Some(members.node) => return Ok(*members),
-                Answer::Members(_) => tokio::time::sleep(PAUSE).await,
+                Answer::Members(_) => tokio::time::sleep(POLL_INTERVAL).await,
                 other => return Err(unexpected(&other)),
             }
         }
@@ -164,11 +164,11 @@ impl Clerk {
                 (Some(_), Some(change)) => change.clone(),
                 (Some(_), None) => format!("node {id} to ask for a vote"),
             };
-            if end.left() <= PAUSE {
+            if end.left() <= POLL_INTERVAL {
                 return Err(MemberError::Unfinished { waits_for });
             }
             unfinished = Some(MemberError::Unfinished { waits_for });
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -193,7 +193,7 @@ impl Clerk {
             match left().call(|machine, now, deadline| machine.ask(now, deadline, Ask::NodeInfo)).await? {
                 Answer::NodeInfo(about) => match about.limits {
                     Some(limits) => return Ok(limits),
-                    None => tokio::time::sleep(PAUSE).await,
+                    None => tokio::time::sleep(POLL_INTERVAL).await,
                 },
                 other => return Err(unexpected(&other)),
             }
@@ -314,12 +314,12 @@ impl Clerk {
             match left.admin_request_once(admin_request.clone()).await {
                 Ok(Some(error @ AdminError::UnderWay { .. })) => {
                     *has_begun |= error.may_have_taken_effect();
-                    if end.left() <= PAUSE {
+                    if end.left() <= POLL_INTERVAL {
                         // The last attempt may have had no time for a response.
                         return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error).into());
                     }
                     unfinished = Some(error);
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
                 // A member of 0.1.0 cannot even name the leader.
                 Ok(Some(AdminError::Older { ids })) if ids.is_empty() => _ = left.members().await?,
@@ -349,13 +349,13 @@ impl Clerk {
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
         let (id, ending) =
             self.begin(|machine, now, deadline| machine.ask(now, deadline, Ask::AdminRequest(admin_request)));
-        let _guard = Forget { shared: &self.shared, id: Some(id) };
+        let _guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         match ending.await.map_err(|_| self.why_gone())? {
-            Ending::Done(Answer::Granted) => Ok(None),
-            Ending::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
+            CallOutcome::Done(Answer::Granted) => Ok(None),
+            CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
                 Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
             }
-            Ending::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
+            CallOutcome::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
             ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected(&answer))),
         }
     }
@@ -369,7 +369,11 @@ fn successors(members: &Members) -> Vec<u64> {
         voters.filter_map(|member| Some((Reverse(member.matched), member.heard_ms?, member.id))).collect();
     let latest = heard.iter().map(|(_, heard_ms, _)| *heard_ms).min().unwrap_or(0);
     heard.sort_unstable();
-    heard.into_iter().filter(|(_, heard_ms, _)| heard_ms - latest < SILENT_MS).map(|(.., id)| id).collect()
+    heard
+        .into_iter()
+        .filter(|(_, heard_ms, _)| heard_ms - latest < VOTER_DOWN_AFTER_MS)
+        .map(|(.., id)| id)
+        .collect()
 }
 
 #[cfg(test)]
@@ -409,8 +413,8 @@ mod tests {
         ] {
             let has_begun = AdminError::UnderWay { waits_for: waits_for.into() }.may_have_taken_effect();
             for refusal in [AdminError::NoMajority { heard: Vec::new() }, AdminError::Refused("no".into())] {
-                let said = MemberError::of(refusal, has_begun).to_string();
-                assert_eq!(said.contains("nothing was changed"), is_unchanged, "{said}");
+                let message = MemberError::of(refusal, has_begun).to_string();
+                assert_eq!(message.contains("nothing was changed"), is_unchanged, "{message}");
             }
         }
     }

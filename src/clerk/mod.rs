@@ -42,11 +42,11 @@ pub use self::bulk::load::{LoadCause, LoadError, Row};
 pub use self::bulk::put_many::PutManyError;
 pub use self::connection::connect::{ConnectError, ConnectOptions};
 pub(crate) use self::connection::driver::LinkEvents;
-use self::connection::driver::{Shared, State};
-use self::connection::flush::{self, Route};
+use self::connection::driver::{ClientCore, DriverState};
+use self::connection::flush::{self, FlushRoute};
 use self::connection::inline::InlineReplica;
 use self::connection::link::{Connector, LocalServer};
-use self::connection::shelf::Shelf;
+use self::connection::shelf::LentMapCell;
 use self::error::{Error, Result};
 use self::fork::ProcessBound;
 pub use self::lease::election::Election;
@@ -54,7 +54,7 @@ pub use self::lease::keeper::Lease;
 pub use self::lease::lock::Lock;
 pub use self::lease::register::Registration;
 pub use self::machine::Reads;
-use self::machine::{CallId, Ending, Machine, NEVER, ServerAddress, ServerId};
+use self::machine::{CallId, CallOutcome, ClientMachine, NEVER, ServerAddress, ServerId};
 pub use self::members::MemberError;
 pub use self::pairs::Pairs;
 pub use self::pending::Pending;
@@ -95,7 +95,7 @@ const NO_CALL: CallId = CallId(0);
 #[doc(alias("Client"))]
 #[derive(Clone)]
 pub struct Clerk {
-    shared: ProcessBound<Arc<Shared>>,
+    shared: ProcessBound<Arc<ClientCore>>,
     deadline: Duration,
     /// How long after its deadline a write with an unknown outcome is retried.
     resolves_for: Duration,
@@ -110,21 +110,22 @@ pub struct Clerk {
 impl Clerk {
     /// A client of these servers. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
-        let mut machine = Machine::with_random(servers, WINDOW, random);
+        let mut machine = ClientMachine::with_random(servers, WINDOW, random);
         machine.keep_up();
         Self::of(machine, connector)
     }
 
     /// The client of a private map, whose calls have no deadline unless one is set.
     pub(crate) fn private(connector: Connector) -> Self {
-        let mut machine = Machine::with_random(vec![ServerAddress::Local { alias: None }], WINDOW, random);
+        let mut machine =
+            ClientMachine::with_random(vec![ServerAddress::Local { alias: None }], WINDOW, random);
         machine.make_private();
         Self { deadline: NEVER, is_private: true, ..Self::of(machine, connector) }
     }
 
-    fn of(machine: Machine, connector: Connector) -> Self {
-        let shared = Shared::start(machine, connector);
-        flush::start(&shared, Route::Remote, &Handle::current());
+    fn of(machine: ClientMachine, connector: Connector) -> Self {
+        let shared = ClientCore::start(machine, connector);
+        flush::start(&shared, FlushRoute::Remote, &Handle::current());
         Self {
             shared: ProcessBound::new(shared),
             deadline: DEFAULT_DEADLINE,
@@ -158,7 +159,7 @@ impl Clerk {
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.
     pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
-        flush::start(&self.shared, Route::InProcess, runtime);
+        flush::start(&self.shared, FlushRoute::InProcess, runtime);
     }
 
     /// Lets blocking callers run this replica on their own threads.
@@ -167,7 +168,7 @@ impl Clerk {
     }
 
     /// Lets reads use the map that the in-process node lends.
-    pub(crate) fn read_from(&self, shelf: Arc<Shelf>) {
+    pub(crate) fn read_from(&self, shelf: Arc<LentMapCell>) {
         self.shared.borrower.attach(shelf);
     }
 
@@ -214,9 +215,12 @@ impl Clerk {
         self.call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
     }
 
-    async fn call(&self, begin: impl FnOnce(&mut Machine, Duration, Duration) -> CallId) -> Result<Answer> {
+    async fn call(
+        &self,
+        begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
+    ) -> Result<Answer> {
         let (id, ending) = self.begin(begin);
-        let guard = Forget { shared: &self.shared, id: Some(id) };
+        let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         let ending = ending.await.map_err(|_| self.why_gone())?;
         guard.keep();
         ending.into_result(self.deadline)
@@ -224,23 +228,23 @@ impl Clerk {
 
     fn begin(
         &self,
-        begin: impl FnOnce(&mut Machine, Duration, Duration) -> CallId,
-    ) -> (CallId, oneshot::Receiver<Ending>) {
+        begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
+    ) -> (CallId, oneshot::Receiver<CallOutcome>) {
         let (sender, receiver) = oneshot::channel();
         let mut id = NO_CALL;
-        let input = |state: &mut State, now: Duration| {
+        let input = |state: &mut DriverState, now: Duration| {
             if self.is_forked() {
                 return;
             }
             if self.shared.is_closed() {
-                let _received_below = sender.send(Ending::NotDone(Refusal::Stopping));
+                let _received_below = sender.send(CallOutcome::NotDone(Refusal::Stopping));
                 return;
             }
             if !state.machine.own_node_has_id() {
                 state.identify_own_node(now);
             }
             if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
-                let _received_below = sender.send(Ending::ClusterChanged);
+                let _received_below = sender.send(CallOutcome::ClusterChanged);
                 return;
             }
             id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
@@ -257,7 +261,7 @@ impl Clerk {
     }
 }
 
-impl Ending {
+impl CallOutcome {
     /// Converts to the call's result. `deadline` is the call's deadline, for error messages.
     fn into_result(self, deadline: Duration) -> Result<Answer> {
         Err(match self {
@@ -302,18 +306,18 @@ fn copy(bytes: impl AsRef<[u8]>) -> Bytes {
 }
 
 /// Forgets a call whose future is dropped before its end.
-struct Forget<'a> {
-    shared: &'a Arc<Shared>,
+struct ForgetOnDrop<'a> {
+    shared: &'a Arc<ClientCore>,
     id: Option<CallId>,
 }
 
-impl Forget<'_> {
+impl ForgetOnDrop<'_> {
     fn keep(mut self) {
         self.id = None;
     }
 }
 
-impl Drop for Forget<'_> {
+impl Drop for ForgetOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
             self.shared.forget(id);

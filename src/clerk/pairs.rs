@@ -17,7 +17,7 @@ const FIRST_PAGE_PAIRS: u32 = 16;
 /// The pairs of a range, from [`Clerk::pairs`] or a [`Snapshot`]. Holds one page at a time, and ends after the first error.
 #[must_use = "nothing is read until the stream is polled"]
 pub struct Pairs {
-    source: Source,
+    source: PageSource,
     /// The scan of the page that is fetched next. `None`: there is none.
     scan: Option<Scan>,
     fetching: Option<Pin<Box<dyn Future<Output = Result<Page>> + Send>>>,
@@ -27,7 +27,7 @@ pub struct Pairs {
 }
 
 #[derive(Clone)]
-pub(super) enum Source {
+pub(super) enum PageSource {
     Map(Clerk),
     MapBack(Clerk),
     Snapshot(Snapshot, fn(Scan) -> SnapshotRead),
@@ -50,7 +50,7 @@ impl Clerk {
     /// ```
     #[doc(alias("iter", "range"))]
     pub fn pairs(&self, keys: Keys) -> Pairs {
-        Pairs::new(Source::Map(self.with_one_cluster()), keys)
+        Pairs::new(PageSource::Map(self.with_one_cluster()), keys)
     }
 
     /// As [`pairs`](Self::pairs), in descending key order. A server must be of version 0.3.0 or later.
@@ -65,7 +65,7 @@ impl Clerk {
     /// ```
     #[doc(alias("rev", "reverse", "last", "pairs_back"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(Source::MapBack(self.with_one_cluster()), keys)
+        Pairs::new(PageSource::MapBack(self.with_one_cluster()), keys)
     }
 
     /// A page in descending key order. A server reads backwards only in a read snapshot.
@@ -83,7 +83,7 @@ impl Clerk {
 }
 
 impl Pairs {
-    pub(super) fn new(source: Source, keys: Keys) -> Self {
+    pub(super) fn new(source: PageSource, keys: Keys) -> Self {
         let scan = Some(Scan { keys, after: None, limit: FIRST_PAGE_PAIRS });
         Self { source, scan, fetching: None, page: Vec::new().into_iter(), wanted: usize::MAX }
     }
@@ -114,7 +114,7 @@ impl Pairs {
     }
 }
 
-impl Source {
+impl PageSource {
     fn clerk(&self) -> &Clerk {
         match self {
             Self::Map(clerk) | Self::MapBack(clerk) => clerk,

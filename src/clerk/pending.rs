@@ -5,9 +5,9 @@ use std::time::Duration;
 use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
-use super::machine::{CallId, Ending};
+use super::machine::{CallId, CallOutcome};
 use super::writes::{Written, written};
-use super::{Clerk, Forget};
+use super::{Clerk, ForgetOnDrop};
 use crate::wire::client::Answer;
 
 /// A write whose outcome is unknown. It keeps its sequence number, so resolving it can never execute it twice. Dropping it
@@ -21,29 +21,29 @@ pub struct Pending {
     /// Boxed, to keep every `Result` small.
     clerk: Box<Clerk>,
     id: Option<CallId>,
-    doubt: Doubt,
+    doubt: UnknownCause,
 }
 
 /// Why a write's outcome is unknown.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Doubt {
+pub(super) enum UnknownCause {
     Deadline,
     /// The client is closed; or the in-process node has stopped, and the client knows no other server.
     Stopped,
     RuntimeEnded,
 }
 
-impl Doubt {
+impl UnknownCause {
     /// Why the outcome is unknown, and what to do.
     pub(super) fn why(self) -> &'static str {
         match self {
-            Doubt::Deadline => {
+            UnknownCause::Deadline => {
                 "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
             }
-            Doubt::Stopped => {
+            UnknownCause::Stopped => {
                 "the map was closed, or its node stopped, before the answer came; open it again and read the data"
             }
-            Doubt::RuntimeEnded => {
+            UnknownCause::RuntimeEnded => {
                 "the tokio runtime of this client has ended; read the data with a client on a running one"
             }
         }
@@ -119,7 +119,7 @@ impl Clerk {
         Self { resolves_for: timeout, ..self.clone() }
     }
 
-    fn resume(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<Ending> {
+    fn resume(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<CallOutcome> {
         let (sender, receiver) = oneshot::channel();
         self.shared.act(|state, now| {
             // Also a closed client, which has no outputs, tells what it knows.
@@ -136,22 +136,22 @@ impl Clerk {
     /// Waits for a write's response, and turns an unknown outcome into a `Pending`.
     pub(super) async fn finish_write(
         &self,
-        (id, ending): (CallId, oneshot::Receiver<Ending>),
+        (id, ending): (CallId, oneshot::Receiver<CallOutcome>),
     ) -> Result<Answer> {
-        let guard = Forget { shared: &self.shared, id: Some(id) };
+        let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         let mut ending = ending.await;
-        if matches!(ending, Ok(Ending::Unknown)) && !self.resolves_for.is_zero() {
+        if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
             ending = self.resume(id, self.resolves_for).await;
         }
         guard.keep();
         let doubt = match ending {
-            Ok(Ending::Unknown) if self.shared.has_nobody() => Doubt::Stopped,
-            Ok(Ending::Unknown) => Doubt::Deadline,
+            Ok(CallOutcome::Unknown) if self.shared.has_nobody() => UnknownCause::Stopped,
+            Ok(CallOutcome::Unknown) => UnknownCause::Deadline,
             Ok(ending) => return ending.into_result(self.deadline),
             Err(_) if self.is_forked() => return Err(Error::Forked),
-            Err(_) if self.shared.is_closed() => Doubt::Stopped,
+            Err(_) if self.shared.is_closed() => UnknownCause::Stopped,
             // Without its runtime the client has no connection on which a response could arrive.
-            Err(_) => Doubt::RuntimeEnded,
+            Err(_) => UnknownCause::RuntimeEnded,
         };
         Err(Error::Unknown(Pending { clerk: self.clone().into(), id: Some(id), doubt }))
     }

@@ -10,7 +10,7 @@ use crate::wire::quota::{Quota, QuotaSource};
 /// The smallest quota that has room for a key: one byte, and the overhead of a pair.
 const QUOTA_MIN: u64 = 65;
 /// The quota that freezes the map's size.
-const FROZEN: u64 = 1;
+const FREEZING_QUOTA: u64 = 1;
 
 impl Clerk {
     /// How large the map is, and the size at which writes that grow it fail with
@@ -65,7 +65,7 @@ impl Clerk {
     /// See [`MemberError`]. Needs a member's or an operator's identity, and no member may run version 0.2.0 or earlier, nor
     /// keep the way back to it open with [`NodeOptions::max_protocol`](crate::NodeOptions::max_protocol).
     pub async fn set_quota(&self, bytes: Option<u64>) -> Result<(), MemberError> {
-        if let Some(bytes) = bytes.filter(|bytes| *bytes < QUOTA_MIN && *bytes != FROZEN) {
+        if let Some(bytes) = bytes.filter(|bytes| *bytes < QUOTA_MIN && *bytes != FREEZING_QUOTA) {
             return Err(MemberError::Refused(format!(
                 "a quota of {bytes} bytes has no room for a single key: give a size of at least {QUOTA_MIN} bytes"
             )));

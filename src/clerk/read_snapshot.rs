@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::error::{Error, Limit, Result};
 use super::machine::CLOSE_TIMEOUT;
-use super::pairs::{Pairs, Source};
+use super::pairs::{PageSource, Pairs};
 use super::transaction::calls::{check_read_size, values_too_long};
 use super::{Clerk, Reads, copy, random, unexpected};
 use crate::kv::{
@@ -22,13 +22,13 @@ use crate::wire::client::{Answer, Query};
 #[doc(alias("ReadTransaction", "revision"))]
 #[derive(Clone, Debug)]
 pub struct Snapshot {
-    open: Arc<Open>,
+    open: Arc<OpenReadSnapshot>,
     /// The prefix of this handle's keys.
     prefix: Bytes,
 }
 
 #[derive(Debug)]
-struct Open {
+struct OpenReadSnapshot {
     /// Bound to the cluster whose log the index belongs to.
     clerk: Clerk,
     id: ReadSnapshotId,
@@ -56,11 +56,11 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
         let (clerk, token) = (self.with_one_cluster(), random());
-        let mut opening = Opening { clerk: self, token, taken: None };
+        let mut opening = OpeningGuard { clerk: self, token, taken: None };
         match clerk.read(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
             Answer::Snapshot { index, response: SnapshotResponse::Opened } => {
                 let id = *opening.taken.insert(ReadSnapshotId { index, token });
-                Ok(Snapshot { open: Arc::new(Open { clerk, id }), prefix: self.prefix.clone() })
+                Ok(Snapshot { open: Arc::new(OpenReadSnapshot { clerk, id }), prefix: self.prefix.clone() })
             }
             Answer::Snapshot { response: SnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
@@ -124,13 +124,13 @@ impl Snapshot {
 
     /// The pairs of a range in ascending key order, read page by page.
     pub fn range(&self, keys: Keys) -> Pairs {
-        Pairs::new(Source::Snapshot(self.clone(), SnapshotRead::Page), keys)
+        Pairs::new(PageSource::Snapshot(self.clone(), SnapshotRead::Page), keys)
     }
 
     /// The pairs of a range in descending key order, read page by page.
     #[doc(alias("rev", "reverse", "last"))]
     pub fn range_back(&self, keys: Keys) -> Pairs {
-        Pairs::new(Source::Snapshot(self.clone(), SnapshotRead::PageBack), keys)
+        Pairs::new(PageSource::Snapshot(self.clone(), SnapshotRead::PageBack), keys)
     }
 
     /// The number of pairs in a range. The member counts them, 50,000 per request, and sends none.
@@ -193,14 +193,14 @@ async fn count_in_parts<F: Future<Output = Result<Answer>>>(
 }
 
 /// Closes what an open has left on a member if its future is dropped between the response and the next poll.
-struct Opening<'a> {
+struct OpeningGuard<'a> {
     clerk: &'a Clerk,
     token: u64,
     /// The snapshot that the caller gets.
     taken: Option<ReadSnapshotId>,
 }
 
-impl Drop for Opening<'_> {
+impl Drop for OpeningGuard<'_> {
     fn drop(&mut self) {
         // A stale read may also have opened snapshots on members that turned out to lag.
         if self.taken.is_none() || self.clerk.reads == Reads::Any {
@@ -209,7 +209,7 @@ impl Drop for Opening<'_> {
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
         let (close, reads) = (Query::Snapshot(SnapshotRequest::Close(self.id).into()), self.clerk.reads);

@@ -210,7 +210,7 @@ impl Clerk {
     }
 
     /// Boxed, so that the future of a get stays small.
-    fn get_by_query<'a>(&'a self, key: &[u8], reads: Reads) -> Reading<'a, (u64, Option<Versioned>)> {
+    fn get_by_query<'a>(&'a self, key: &[u8], reads: Reads) -> ReadFuture<'a, (u64, Option<Versioned>)> {
         let query = Query::Get { key: copy(key) };
         Box::pin(async move {
             match self.read(query, reads).await? {
@@ -222,7 +222,7 @@ impl Clerk {
 
     /// Reads on this thread if the in-process node has lent its map, and otherwise asks a server.
     pub(super) async fn read(&self, mut query: Query, reads: Reads) -> Result<Answer> {
-        query.put_behind(&self.prefix);
+        query.prepend_prefix(&self.prefix);
         check_key_length(query.longest_key())?;
         // A task that only reads a lent map would otherwise never yield to the other tasks of its thread.
         consume_budget().await;
@@ -252,7 +252,7 @@ impl Clerk {
         read: fn(Scan) -> SnapshotRead,
         mut scan: Scan,
     ) -> Option<Answer> {
-        scan.put_behind(&self.prefix);
+        scan.prepend_prefix(&self.prefix);
         let (map, read) = (&loan.lent.map, read(scan));
         let response = map
             .read(&read)
@@ -284,7 +284,7 @@ impl Clerk {
     }
 }
 
-type Reading<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 'a>>;
+type ReadFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 'a>>;
 
 pub(super) fn check_key_length(longest: usize) -> Result<()> {
     match longest > KEY_BYTES_MAX as usize {

@@ -22,10 +22,13 @@ use bytes::Bytes;
 use raftmap_storage::types::{Index, NodeId, Position};
 
 use super::Reads;
-use super::connection::driver::{Connection, State};
-use super::connection::link::{Handed, Link, LocalServer};
+use super::connection::driver::{Connection, DriverState};
+use super::connection::link::{Link, LocalServer, SendOutcome};
 use super::error::{Error, Limit};
-use super::machine::{CallId, Cause, Ending, Machine, Output, ServerAddress, ServerId, Unreached, Unsent};
+use super::machine::{
+    CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, Output, ServerAddress, ServerId,
+    UnsentReason,
+};
 use crate::kv::{Command, LimitError, Reply, RequestId, SessionId, Transaction, Write};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::members::AdminError;
@@ -54,8 +57,8 @@ fn put(value: &str) -> Command {
 }
 
 /// Three servers; the first is connected and has opened session 7.
-fn connected() -> Machine {
-    let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
+fn connected() -> ClientMachine {
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
     let call = machine.write(ms(0), ms(1_000), put("first"));
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.link_up(ms(1), A);
@@ -64,7 +67,7 @@ fn connected() -> Machine {
     respond(&mut machine, 2, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
     let first = sent(&mut machine, A);
     done(&mut machine, 3, A, first.id);
-    assert_eq!(machine.outputs(), vec![Output::Finish(call, Ending::Done(written()))]);
+    assert_eq!(machine.outputs(), vec![Output::Finish(call, CallOutcome::Done(written()))]);
     machine
 }
 
@@ -72,17 +75,17 @@ fn written() -> Answer {
     Answer::Written { index: Index(9), reply: Reply::Put { version: 9 } }
 }
 
-fn respond(machine: &mut Machine, at: u64, server: ServerId, id: u64, body: Result<Answer, Refusal>) {
+fn respond(machine: &mut ClientMachine, at: u64, server: ServerId, id: u64, body: Result<Answer, Refusal>) {
     machine.response(ms(at), server, Response { id, body });
 }
 
-fn done(machine: &mut Machine, at: u64, server: ServerId, id: u64) {
+fn done(machine: &mut ClientMachine, at: u64, server: ServerId, id: u64) {
     respond(machine, at, server, id, Ok(written()));
 }
 
 /// The one request sent now, to `server`.
 #[track_caller]
-fn sent(machine: &mut Machine, server: ServerId) -> Request {
+fn sent(machine: &mut ClientMachine, server: ServerId) -> Request {
     let mut outputs = machine.outputs();
     match (outputs.pop(), outputs.is_empty()) {
         (Some(Output::Send(to, request)), true) if to == server => request,
@@ -101,7 +104,7 @@ fn number(request: &Request) -> (u64, u64, u64) {
 }
 
 #[track_caller]
-fn ended(machine: &mut Machine, call: CallId) -> Ending {
+fn ended(machine: &mut ClientMachine, call: CallId) -> CallOutcome {
     let outputs = machine.outputs();
     let mut endings = outputs.into_iter().filter_map(|output| match output {
         Output::Finish(id, ending) if id == call => Some(ending),
@@ -125,12 +128,12 @@ fn a_write_opens_a_session_and_numbers_follow() {
 
 #[test]
 fn a_deadline_before_anything_was_sent_is_definite() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(100), put("x"));
     machine.outputs();
     machine.link_down(ms(50), A);
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::NoAnswer);
+    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
     assert_eq!(machine.wake_at(), None, "nothing is left to do");
 }
 
@@ -148,7 +151,7 @@ fn a_deadline_after_a_refusal_says_what_was_refused() {
     machine.tick(ms(20));
     assert!(machine.outputs().is_empty());
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(Refusal::Busy));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(Refusal::Busy));
 }
 
 #[test]
@@ -157,7 +160,7 @@ fn a_deadline_after_a_send_is_unknown_and_resumes_under_the_same_number() {
     let call = machine.write(ms(10), ms(100), put("x"));
     let first = sent(&mut machine, A);
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
     // Others go on meanwhile, and do not acknowledge it.
     machine.write(ms(110), ms(1_000), put("y"));
     assert_eq!(number(&sent(&mut machine, A)), (7, 3, 2));
@@ -168,7 +171,7 @@ fn a_deadline_after_a_send_is_unknown_and_resumes_under_the_same_number() {
     let again = sent(&mut machine, A);
     assert_eq!(number(&again), number(&first));
     done(&mut machine, 131, A, again.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
 #[test]
@@ -182,7 +185,7 @@ fn a_refusal_after_a_doubtful_attempt_is_not_definite() {
     let second = sent(&mut machine, B);
     respond(&mut machine, 101, B, second.id, Err(Refusal::NoSpace));
     machine.tick(ms(400));
-    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
 }
 
 /// A slow server refuses a write after the client has sent it again.
@@ -199,7 +202,7 @@ fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
         respond(&mut machine, 402, B, second.id, Err(refusal.clone()));
         assert!(machine.outputs().is_empty(), "the first attempt may still be executed");
         respond(&mut machine, 403, A, first.id, Err(refusal.clone()));
-        assert_eq!(ended(&mut machine, call), Ending::NotDone(refusal));
+        assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(refusal));
     }
 }
 
@@ -209,7 +212,7 @@ fn no_space_is_told_at_once_where_nothing_is_in_doubt() {
     let call = machine.write(ms(10), ms(400), put("x"));
     let first = sent(&mut machine, A);
     respond(&mut machine, 20, A, first.id, Err(Refusal::NoSpace));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(Refusal::NoSpace));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(Refusal::NoSpace));
 }
 
 #[test]
@@ -226,7 +229,7 @@ fn a_full_window_waits_for_the_lowest_number() {
         .collect();
     assert_eq!(requests.len(), 4, "the window is 4");
     done(&mut machine, 20, A, requests[1]);
-    assert_eq!(ended(&mut machine, calls[1]), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, calls[1]), CallOutcome::Done(written()));
     done(&mut machine, 21, A, requests[0]);
     let outputs = machine.outputs();
     assert!(
@@ -279,7 +282,7 @@ fn a_transaction_that_a_server_does_not_understand_ends_at_once() {
     assert!(matches!(sent(&mut machine, A).body, Ask::Transact(_)));
     let older = Refusal::AdminRequest(AdminError::Older { ids: Vec::new() });
     respond(&mut machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(older));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(older));
 }
 
 #[test]
@@ -295,7 +298,7 @@ fn a_transaction_waits_for_a_cluster_that_is_about_to_know_it() {
     assert_eq!(first.body, second.body, "the same number");
     respond(&mut machine, 21, A, second.id, Err(under_way.clone()));
     machine.tick(ms(1_000));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(under_way.clone()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(under_way.clone()));
     let error = Error::from(under_way).to_string();
     assert_eq!(error, "this cluster cannot do that yet: waiting for the next heartbeat");
 }
@@ -312,13 +315,13 @@ fn forgetting_a_call_gives_its_number_up() {
 
 #[test]
 fn calls_under_way_are_bounded() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     for _ in 0..65_536 {
         machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     }
     machine.outputs();
     let call = machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
-    assert_eq!(ended(&mut machine, call), Ending::Full(Limit::Calls));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Full(Limit::Calls));
 }
 
 #[test]
@@ -345,21 +348,21 @@ fn a_request_that_found_no_room_is_sent_later_and_casts_no_doubt() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(100), put("x"));
     let first = sent(&mut machine, A);
-    machine.unsent(ms(10), first.id, Unsent::NoRoom);
+    machine.unsent(ms(10), first.id, UnsentReason::NoRoom);
     assert!(machine.outputs().is_empty(), "the connection is given time");
     machine.tick(ms(15));
     let again = sent(&mut machine, A);
     assert_eq!(number(&again), number(&first));
-    machine.unsent(ms(15), again.id, Unsent::NoRoom);
+    machine.unsent(ms(15), again.id, UnsentReason::NoRoom);
     machine.tick(ms(16));
     assert!(machine.outputs().is_empty(), "each pause is longer");
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::Full(Limit::Sending));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Full(Limit::Sending));
 }
 
 #[test]
 fn a_request_that_did_not_leave_disturbs_none_that_did() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
     machine.outputs();
     machine.link_up(ms(1), A);
@@ -367,11 +370,11 @@ fn a_request_that_did_not_leave_disturbs_none_that_did() {
     machine.link_up(ms(2), B);
     machine.link_down(ms(3), A);
     let second = sent(&mut machine, B);
-    machine.unsent(ms(4), first.id, Unsent::NoLink);
+    machine.unsent(ms(4), first.id, UnsentReason::NoLink);
     machine.tick(ms(5));
     assert!(machine.outputs().is_empty(), "it is at B");
     respond(&mut machine, 6, B, second.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
-    assert!(matches!(machine.outputs().as_slice(), [Output::Finish(_, Ending::Done(_))]));
+    assert!(matches!(machine.outputs().as_slice(), [Output::Finish(_, CallOutcome::Done(_))]));
 }
 
 #[test]
@@ -379,10 +382,10 @@ fn a_request_that_found_no_connection_casts_no_doubt() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(100), put("x"));
     let first = sent(&mut machine, A);
-    machine.unsent(ms(10), first.id, Unsent::NoLink);
+    machine.unsent(ms(10), first.id, UnsentReason::NoLink);
     machine.link_down(ms(10), A);
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::NoAnswer);
+    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
 }
 
 fn pairs(index: u64) -> Answer {
@@ -395,7 +398,7 @@ fn unresolved_writes_that_fill_the_window_are_named() {
     let held = machine.write(ms(10), ms(20), put("x"));
     machine.outputs();
     machine.tick(ms(20));
-    assert_eq!(ended(&mut machine, held), Ending::Unknown);
+    assert_eq!(ended(&mut machine, held), CallOutcome::Unknown);
     for at in 30..33 {
         machine.write(ms(at), ms(1_000), put("y"));
         let request = sent(&mut machine, A);
@@ -405,7 +408,7 @@ fn unresolved_writes_that_fill_the_window_are_named() {
     let blocked = machine.write(ms(40), ms(500), put("z"));
     assert!(machine.outputs().is_empty(), "four numbers from the held one on are drawn");
     machine.tick(ms(500));
-    assert_eq!(ended(&mut machine, blocked), Ending::Full(Limit::Unresolved));
+    assert_eq!(ended(&mut machine, blocked), CallOutcome::Full(Limit::Unresolved));
     machine.forget(ms(501), held);
     machine.write(ms(502), ms(1_000), put("z"));
     sent(&mut machine, A);
@@ -419,7 +422,7 @@ fn too_many_writes_at_once_are_no_fault_of_those_that_are_unresolved() {
     let parked = machine.write(ms(10), ms(20), put("parked"));
     machine.outputs();
     machine.tick(ms(20));
-    assert_eq!(ended(&mut machine, parked), Ending::Unknown);
+    assert_eq!(ended(&mut machine, parked), CallOutcome::Unknown);
     let calls: Vec<CallId> = (0..3).map(|_| machine.write(ms(30), ms(200), put("x"))).collect();
     let read = machine.read(ms(30), ms(1_000), Query::Len, Reads::Newest);
     let Some(Output::Send(A, request)) = machine.outputs().pop() else { panic!("the read is sent") };
@@ -428,24 +431,24 @@ fn too_many_writes_at_once_are_no_fault_of_those_that_are_unresolved() {
     machine.tick(ms(200));
     assert_eq!(
         ended(&mut machine, calls[2]),
-        Ending::Full(Limit::Writes),
+        CallOutcome::Full(Limit::Writes),
         "the first one is still under way"
     );
     done(&mut machine, 201, A, first.id);
-    assert_eq!(ended(&mut machine, early), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, early), CallOutcome::Done(written()));
 }
 
 /// An application goes on calling while its cluster is down. Were all calls that wait looked at whenever one
 /// ends, this would take minutes.
 #[test]
 fn a_deadline_costs_little_where_many_wait_for_a_server() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     let us = Duration::from_micros;
-    let (calls, patience) = (200_000, 60_000);
+    let (calls, timeout) = (200_000, 60_000);
     let mut ended = 0;
-    for at in 0..calls + patience {
+    for at in 0..calls + timeout {
         if at < calls {
-            let (now, deadline) = (us(at), us(at + patience));
+            let (now, deadline) = (us(at), us(at + timeout));
             match at % 2 {
                 0 => machine.read(now, deadline, Query::Len, Reads::Newest),
                 _ => machine.write(now, deadline, put("x")),
@@ -470,7 +473,7 @@ fn deadlines_beyond_all_time_are_deadlines() {
     let call = machine.write(ms(10), Duration::MAX, put("x"));
     let request = sent(&mut machine, A);
     done(&mut machine, 20, A, request.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
 /// Servers say it in words.
@@ -483,15 +486,15 @@ fn a_key_or_value_outside_its_limit_is_known_without_its_words() {
         (LimitError::ValueTooLong { length, limit }, Limit::ValueLength),
     ];
     for (error, limit) in errors {
-        let said = Refusal::TooLarge { what: error.to_string() };
-        assert_eq!(Error::from(said).limit(), Some(limit));
+        let refusal = Refusal::TooLarge { what: error.to_string() };
+        assert_eq!(Error::from(refusal).limit(), Some(limit));
     }
 }
 
-struct Nowhere;
+struct SilentNode;
 
-impl LocalServer for Nowhere {
-    fn send(&self, _request: Request) -> Handed {
-        Handed::Sent
+impl LocalServer for SilentNode {
+    fn send(&self, _request: Request) -> SendOutcome {
+        SendOutcome::Sent
     }
 }

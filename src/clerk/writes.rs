@@ -3,9 +3,9 @@
 use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
-use super::machine::{BATCHED_BYTES_MAX, CallId, Ending};
+use super::machine::{BATCHED_BYTES_MAX, CallId, CallOutcome};
 use super::{Clerk, copy, too_large, unexpected};
-use crate::kv::{Change, Command, Limits, Prefixed, Reply, Transacted, Unencoded, Verb};
+use crate::kv::{Command, CommandRef, CommandVerb, Limits, Prefixed, Reply, Transacted, UnencodedWrite};
 use crate::wire::client::Answer;
 
 impl Clerk {
@@ -114,23 +114,30 @@ impl Clerk {
     }
 
     /// Starts a put. A short one that joins a batch is copied there, and needs no memory of its own.
-    pub(super) fn begin_put(&self, key: &[u8], value: &[u8]) -> Result<(CallId, oneshot::Receiver<Ending>)> {
-        let put = Change { verb: Verb::Put, key, value };
+    pub(super) fn begin_put(
+        &self,
+        key: &[u8],
+        value: &[u8],
+    ) -> Result<(CallId, oneshot::Receiver<CallOutcome>)> {
+        let put = CommandRef { verb: CommandVerb::Put, key, value };
         if !self.prefix.is_empty() || key.len() + value.len() > BATCHED_BYTES_MAX {
             return self.begin_write(put.into());
         }
         put.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
         Ok(self.begin(|machine, now, deadline| {
             machine
-                .write_in_batch(now, deadline, Unencoded::Command(put))
+                .write_in_batch(now, deadline, UnencodedWrite::Command(put))
                 .unwrap_or_else(|| machine.write(now, deadline, put.into()))
         }))
     }
 
-    pub(super) fn begin_write(&self, mut command: Command) -> Result<(CallId, oneshot::Receiver<Ending>)> {
+    pub(super) fn begin_write(
+        &self,
+        mut command: Command,
+    ) -> Result<(CallId, oneshot::Receiver<CallOutcome>)> {
         // An empty key is refused also where the prefix would hide that.
         if !command.key().is_empty() {
-            command.put_behind(&self.prefix);
+            command.prepend_prefix(&self.prefix);
         }
         // Checked here, because a request that fits into no frame would be retried until the deadline.
         command.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;

@@ -7,7 +7,7 @@ use serde_json::Value;
 use tokio::time::Instant;
 
 #[derive(Clone, Copy, Debug)]
-struct Seen {
+struct LastSeen {
     at: Instant,
     /// False: the member has had no connection since `at`, when this node first looked for it.
     was_connected: bool,
@@ -15,14 +15,14 @@ struct Seen {
 
 /// When each member of the current configuration was last seen.
 #[derive(Debug, Default)]
-pub(super) struct Absences(BTreeMap<u64, Seen>);
+pub(super) struct Absences(BTreeMap<u64, LastSeen>);
 
 impl Absences {
     /// Takes every member's id, and whether it is connected now.
     pub(super) fn observe(&mut self, members: impl IntoIterator<Item = (u64, bool)>) {
         let seen = |(id, is_connected): (u64, bool)| {
             let earlier = self.0.get(&id).copied().filter(|_| !is_connected);
-            (id, earlier.unwrap_or(Seen { at: Instant::now(), was_connected: is_connected }))
+            (id, earlier.unwrap_or(LastSeen { at: Instant::now(), was_connected: is_connected }))
         };
         self.0 = members.into_iter().map(seen).collect();
     }

@@ -24,7 +24,7 @@ use super::routes::Site;
 
 const CONNECTIONS_MAX: u64 = 128;
 /// Connections get at most this share of the file descriptors. The write-ahead log must never lack one.
-const FILES_SHARE: u64 = 16;
+const FILE_LIMIT_DIVISOR: u64 = 16;
 /// The listener pauses this long after every [`ACCEPTS_AT_ONCE`] connections.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(4);
 const ACCEPTS_AT_ONCE: usize = 8;
@@ -38,16 +38,16 @@ const HEAD_FIELDS_MAX: usize = 100;
 
 /// What a connection is doing.
 #[derive(Default)]
-struct Activity {
+struct ConnectionActivity {
     has_asked: AtomicBool,
     awaits_response: AtomicBool,
 }
 
 pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
-    let (mut tasks, line) = (JoinSet::new(), Arc::new(Mutex::new(())));
-    let mut open = VecDeque::<(AbortHandle, Arc<Activity>)>::new();
+    let (mut tasks, queue) = (JoinSet::new(), Arc::new(Mutex::new(())));
+    let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
-    let most = (files / FILES_SHARE).clamp(2, CONNECTIONS_MAX) as usize;
+    let most = (files / FILE_LIMIT_DIVISOR).clamp(2, CONNECTIONS_MAX) as usize;
     loop {
         // The latest connections have had no turn to read their request yet.
         let young = ACCEPTS_AT_ONCE.min(most / 2);
@@ -60,13 +60,14 @@ pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
             };
             open.retain(|(task, _)| !task.is_finished());
             if open.len() >= most {
-                let is_idle = |(_, activity): &(_, Arc<Activity>)| !activity.awaits_response.load(Relaxed);
+                let is_idle =
+                    |(_, activity): &(_, Arc<ConnectionActivity>)| !activity.awaits_response.load(Relaxed);
                 let evicted = open.iter().take(most - young).position(is_idle).unwrap_or(0);
                 open.remove(evicted).into_iter().for_each(|(task, _)| task.abort());
             }
-            let activity = Arc::new(Activity::default());
+            let activity = Arc::new(ConnectionActivity::default());
             open.push_back((
-                tasks.spawn(serve(stream, site.clone(), line.clone(), activity.clone())),
+                tasks.spawn(serve(stream, site.clone(), queue.clone(), activity.clone())),
                 activity,
             ));
         }
@@ -78,13 +79,13 @@ pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
 async fn serve(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     site: Arc<Site>,
-    line: Arc<Mutex<()>>,
-    activity: Arc<Activity>,
+    queue: Arc<Mutex<()>>,
+    activity: Arc<ConnectionActivity>,
 ) {
-    let (site, line, activity) = (&site, &line, &activity);
+    let (site, queue, activity) = (&site, &queue, &activity);
     let service = service_fn(|request: hyper::Request<_>| async move {
         if activity.has_asked.swap(true, Relaxed) {
-            let _turn = line.lock().await;
+            let _turn = queue.lock().await;
             sleep(REQUEST_PAUSE).await;
         }
         activity.awaits_response.store(true, Relaxed);

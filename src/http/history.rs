@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use crate::Monitor;
 use crate::node::host::Timed;
 
-pub(super) const INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 /// One more than the intervals that are shown.
 const SAMPLES_MAX: usize = 151;
 
@@ -57,9 +57,9 @@ impl Sample {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct History(VecDeque<Sample>);
+pub(super) struct SampleHistory(VecDeque<Sample>);
 
-impl History {
+impl SampleHistory {
     pub(super) fn add(&mut self, sample: Sample) {
         self.0.push_back(sample);
         self.0.drain(..self.0.len().saturating_sub(SAMPLES_MAX));

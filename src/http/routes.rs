@@ -11,36 +11,36 @@ use hyper::{Method, Response, StatusCode};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::absences::Absences;
-use super::history::{self, History, Sample};
+use super::history::{self, Sample, SampleHistory};
 use super::lock;
 use super::members::{all_rows, own_row};
 use crate::status;
 use crate::{Error, Monitor, Result, chain, printable};
 
 /// How long a response is reused.
-const FRESH: Duration = Duration::from_millis(250);
+const RESPONSE_REUSED_FOR: Duration = Duration::from_millis(250);
 /// For the node's part of a response.
 const NODE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The metric that has the verdict of `/readyz`, up to its value.
-const READY: &str =
+const READY_METRIC: &str =
     "# HELP raftmap_ready 1 if this node is ready.\n# TYPE raftmap_ready gauge\nraftmap_ready";
 
-const TEXT: &str = "text/plain; charset=utf-8";
-const METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
-const JSON: &str = "application/json";
-const POLICY: &str =
+const TEXT_CONTENT_TYPE: &str = "text/plain; charset=utf-8";
+const METRICS_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
+const JSON_CONTENT_TYPE: &str = "application/json";
+const CONTENT_POLICY: &str =
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:";
 
 #[derive(Clone, Debug)]
-struct Reply(StatusCode, &'static str, Bytes);
+struct HttpReply(StatusCode, &'static str, Bytes);
 
-impl Reply {
+impl HttpReply {
     fn ok(kind: &'static str, body: impl Into<Bytes>) -> Self {
         Self(StatusCode::OK, kind, body.into())
     }
 
     fn line(code: StatusCode, text: impl fmt::Display) -> Self {
-        Self(code, TEXT, format!("{}\n", printable::text(&text.to_string())).into())
+        Self(code, TEXT_CONTENT_TYPE, format!("{}\n", printable::text(&text.to_string())).into())
     }
 
     fn unavailable(why: impl fmt::Display) -> Self {
@@ -50,14 +50,14 @@ impl Reply {
 
 /// The paths whose responses come from the node.
 #[derive(Clone, Copy)]
-enum Query {
+enum NodeQuery {
     Readiness,
     Metrics,
     Status,
     Cluster,
 }
 
-type Latest = tokio::sync::Mutex<Option<(Instant, Reply)>>;
+type CachedResponse = tokio::sync::Mutex<Option<(Instant, HttpReply)>>;
 type MoreMetrics = Arc<dyn Fn() -> String + Send + Sync>;
 
 #[derive(Default)]
@@ -65,30 +65,30 @@ pub(super) struct Site {
     /// `None` while the node loads.
     pub(super) monitor: Mutex<Option<Monitor>>,
     pub(super) more_metrics: Mutex<Option<MoreMetrics>>,
-    history: Mutex<History>,
+    history: Mutex<SampleHistory>,
     absences: Mutex<Absences>,
-    /// The latest response to each [`Query`]. Requests wait here while one of them asks the node.
-    latest: [Arc<Latest>; 4],
+    /// The latest response to each [`NodeQuery`]. Requests wait here while one of them asks the node.
+    latest: [Arc<CachedResponse>; 4],
 }
 
 impl Site {
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
-        let Reply(code, kind, body) = match path {
+        let HttpReply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
-                Reply::line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
+                HttpReply::line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
             }
-            "/" => Reply::ok("text/html; charset=utf-8", include_str!("page/index.html")),
-            "/page.css" => Reply::ok("text/css; charset=utf-8", include_str!("page/page.css")),
-            "/page.js" => Reply::ok("text/javascript; charset=utf-8", include_str!("page/page.js")),
+            "/" => HttpReply::ok("text/html; charset=utf-8", include_str!("page/index.html")),
+            "/page.css" => HttpReply::ok("text/css; charset=utf-8", include_str!("page/page.css")),
+            "/page.js" => HttpReply::ok("text/javascript; charset=utf-8", include_str!("page/page.js")),
             "/livez" if self.monitor().is_some_and(|monitor| monitor.has_stopped()) => {
-                Reply::unavailable(Error::Stopped)
+                HttpReply::unavailable(Error::Stopped)
             }
-            "/livez" => Reply::line(StatusCode::OK, "live"),
-            "/readyz" => self.cached(Query::Readiness).await,
-            "/metrics" => self.cached(Query::Metrics).await,
-            "/status" => self.cached(Query::Status).await,
-            "/status/cluster" => self.cached(Query::Cluster).await,
-            _ => Reply::line(
+            "/livez" => HttpReply::line(StatusCode::OK, "live"),
+            "/readyz" => self.cached(NodeQuery::Readiness).await,
+            "/metrics" => self.cached(NodeQuery::Metrics).await,
+            "/status" => self.cached(NodeQuery::Status).await,
+            "/status/cluster" => self.cached(NodeQuery::Cluster).await,
+            _ => HttpReply::line(
                 StatusCode::NOT_FOUND,
                 "no such path: try /, /livez, /readyz, /metrics or /status",
             ),
@@ -99,7 +99,7 @@ impl Site {
             (header::CONTENT_TYPE, kind),
             (header::ALLOW, "GET, HEAD"),
             (header::CACHE_CONTROL, "no-store"),
-            (header::CONTENT_SECURITY_POLICY, POLICY),
+            (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
             (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
         ];
         response.headers_mut().extend(headers.map(|(name, value)| (name, HeaderValue::from_static(value))));
@@ -110,45 +110,48 @@ impl Site {
         lock(&self.monitor).clone()
     }
 
-    async fn cached(self: &Arc<Self>, query: Query) -> Reply {
+    async fn cached(self: &Arc<Self>, query: NodeQuery) -> HttpReply {
         let Some(monitor) = self.monitor() else {
-            return Reply::unavailable("the node is loading its data directory");
+            return HttpReply::unavailable("the node is loading its data directory");
         };
         let mut latest = self.latest[query as usize].clone().lock_owned().await;
-        if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < FRESH) {
+        if let Some((_, reply)) = latest.as_ref().filter(|(at, _)| at.elapsed() < RESPONSE_REUSED_FOR) {
             return reply.clone();
         }
         // In a task of its own: if it ended with this connection, the next request would start over.
         let site = self.clone();
         let refreshed = tokio::spawn(async move {
             let reply = match timeout(NODE_TIMEOUT, site.ask(query, &monitor)).await {
-                Ok(reply) => reply.unwrap_or_else(|error| Reply::unavailable(chain(&error))),
-                Err(_) => Reply::unavailable("the node does not respond: its disk may hang"),
+                Ok(reply) => reply.unwrap_or_else(|error| HttpReply::unavailable(chain(&error))),
+                Err(_) => HttpReply::unavailable("the node does not respond: its disk may hang"),
             };
             *latest = Some((Instant::now(), reply.clone()));
             reply
         });
-        refreshed.await.unwrap_or_else(Reply::unavailable)
+        refreshed.await.unwrap_or_else(HttpReply::unavailable)
     }
 
-    async fn ask(&self, query: Query, monitor: &Monitor) -> Result<Reply> {
+    async fn ask(&self, query: NodeQuery, monitor: &Monitor) -> Result<HttpReply> {
         let (mut object, verdict) = match query {
-            Query::Readiness => {
+            NodeQuery::Readiness => {
                 let verdict = monitor.readiness().await?;
                 let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-                return Ok(Reply::line(code, verdict));
+                return Ok(HttpReply::line(code, verdict));
             }
-            Query::Metrics => {
+            NodeQuery::Metrics => {
                 let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
-                let own = format!("{}{READY} {}\n", monitor.metrics_text().await?, u8::from(is_ready));
+                let own = format!("{}{READY_METRIC} {}\n", monitor.metrics_text().await?, u8::from(is_ready));
                 let more = lock(&self.more_metrics).clone();
-                return Ok(Reply::ok(METRICS, own + &more.map(|more| more()).unwrap_or_default()));
+                return Ok(HttpReply::ok(
+                    METRICS_CONTENT_TYPE,
+                    own + &more.map(|more| more()).unwrap_or_default(),
+                ));
             }
-            Query::Status => {
+            NodeQuery::Status => {
                 let verdict = monitor.readiness().await?;
                 (status::object(&[own_row(monitor).await?])["nodes"][0].take(), verdict)
             }
-            Query::Cluster => {
+            NodeQuery::Cluster => {
                 let (rows, verdict) = tokio::try_join!(all_rows(monitor), monitor.readiness())?;
                 let mut object = status::object(&rows.1);
                 (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).json());
@@ -158,12 +161,12 @@ impl Site {
             }
         };
         status::add_readiness(&mut object, (!verdict.is_ready()).then(|| verdict.to_string()));
-        Ok(Reply::ok(JSON, format!("{}\n", printable::text(&object.to_string()))))
+        Ok(HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::text(&object.to_string()))))
     }
 
     pub(super) async fn keep_history(self: Arc<Self>) {
         loop {
-            sleep(history::INTERVAL).await;
+            sleep(history::SAMPLE_INTERVAL).await;
             if let Some(monitor) = self.monitor()
                 && let Some(sample) = Sample::take(&monitor).await
             {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use super::command::{Owner, Request, RequestId};
-use super::command_ref::Change;
+use super::command_ref::CommandRef;
 use super::operation::{OPERATION_OVERHEAD, Operation, TRANSACTION_TAG, WriteRef};
 use super::transaction::{Transact, Transaction};
 use crate::codec::{self, Reader, octets};
@@ -19,7 +19,7 @@ pub const BATCH_BYTES_MAX: usize = 64 << 10;
 
 /// From 1 to [`BATCH_WRITES_MAX`] writes with consecutive sequence numbers.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(try_from = "Unchecked")]
+#[serde(try_from = "UncheckedBatch")]
 pub struct WriteBatch {
     /// The id of the first write. All writes share its session and its acknowledgement.
     first: RequestId,
@@ -34,16 +34,16 @@ pub struct WriteBatch {
 }
 
 #[derive(Deserialize)]
-struct Unchecked {
+struct UncheckedBatch {
     first: RequestId,
     #[serde(with = "octets")]
     commands: Bytes,
 }
 
-impl TryFrom<Unchecked> for WriteBatch {
+impl TryFrom<UncheckedBatch> for WriteBatch {
     type Error = &'static str;
 
-    fn try_from(Unchecked { first, commands }: Unchecked) -> Result<Self, Self::Error> {
+    fn try_from(UncheckedBatch { first, commands }: UncheckedBatch) -> Result<Self, Self::Error> {
         let (mut rest, mut count, mut transactions) = (Reader(&commands), 0, 0);
         while !rest.0.is_empty() && count < BATCH_WRITES_MAX {
             let operation = Operation::read(&mut rest).ok_or("a write of the batch is malformed")?;
@@ -61,15 +61,15 @@ impl TryFrom<Unchecked> for WriteBatch {
 impl WriteBatch {
     /// A batch of the first of these commands, as many as fit, numbered from `first` on. `None` if there is none.
     pub fn of(first: RequestId, commands: &[super::Command]) -> Option<Self> {
-        Self::filled(first, commands.iter().map(|command| Unencoded::Command(command.into())))
+        Self::filled(first, commands.iter().map(|command| UnencodedWrite::Command(command.into())))
     }
 
     /// As [`WriteBatch::of`], for transactions.
     pub fn of_transactions(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
-        Self::filled(first, transactions.iter().map(Unencoded::Transaction))
+        Self::filled(first, transactions.iter().map(UnencodedWrite::Transaction))
     }
 
-    fn filled<'a>(first: RequestId, writes: impl Iterator<Item = Unencoded<'a>>) -> Option<Self> {
+    fn filled<'a>(first: RequestId, writes: impl Iterator<Item = UnencodedWrite<'a>>) -> Option<Self> {
         let mut builder = BatchBuilder::default();
         writes.take_while(|write| builder.push(*write)).for_each(drop);
         (builder.count > 0).then(|| builder.take(first))
@@ -77,7 +77,7 @@ impl WriteBatch {
 
     /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
     pub(crate) fn of_one(Transact { id, transaction }: &Transact) -> Self {
-        let write = Unencoded::Transaction(transaction);
+        let write = UnencodedWrite::Transaction(transaction);
         let mut commands = Vec::with_capacity(write.length() + OPERATION_OVERHEAD);
         write.encode(&mut commands);
         Self { first: *id, commands: commands.into(), count: 1, transactions: 1 }
@@ -98,15 +98,15 @@ impl WriteBatch {
         self.commands.len()
     }
 
-    /// The id of the write at position `place`, from 0.
-    pub fn id(&self, place: usize) -> RequestId {
-        RequestId { sequence: self.first.sequence.saturating_add(place as u64), ..self.first }
+    /// The id of the write at position `position`, from 0.
+    pub fn id(&self, position: usize) -> RequestId {
+        RequestId { sequence: self.first.sequence.saturating_add(position as u64), ..self.first }
     }
 
     /// The writes in order, without copies.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, Operation<'_>)> {
         let mut rest = Reader(&self.commands);
-        (0..self.count).map_while(move |place| Some((self.id(place), Operation::read(&mut rest)?)))
+        (0..self.count).map_while(move |position| Some((self.id(position), Operation::read(&mut rest)?)))
     }
 
     /// Copies of the writes, in order, as requests of `owner`.
@@ -117,12 +117,12 @@ impl WriteBatch {
 
 /// A write as its caller has it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Unencoded<'a> {
-    Command(Change<'a>),
+pub(crate) enum UnencodedWrite<'a> {
+    Command(CommandRef<'a>),
     Transaction(&'a Transaction),
 }
 
-impl Unencoded<'_> {
+impl UnencodedWrite<'_> {
     /// At least [`Operation::length`].
     pub(crate) fn length(&self) -> usize {
         match self {
@@ -155,13 +155,13 @@ pub(crate) struct BatchBuilder {
 
 impl BatchBuilder {
     /// Adds a write, if there is room for it.
-    pub(crate) fn push(&mut self, write: Unencoded<'_>) -> bool {
+    pub(crate) fn push(&mut self, write: UnencodedWrite<'_>) -> bool {
         let bytes = self.commands.len() + write.length() + OPERATION_OVERHEAD;
         let has_room = self.count < BATCH_WRITES_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
             write.encode(&mut self.commands);
             self.count += 1;
-            self.transactions += usize::from(matches!(write, Unencoded::Transaction(_)));
+            self.transactions += usize::from(matches!(write, UnencodedWrite::Transaction(_)));
         }
         has_room
     }
@@ -208,7 +208,7 @@ mod tests {
         for length in [0, 500, 4_096] {
             let swap =
                 |version| Command::CompareAndPut { key: "k".into(), version, value: vec![1; length].into() };
-            let commands: Vec<_> = (0..200).map(|place| swap(u64::MAX - place)).collect();
+            let commands: Vec<_> = (0..200).map(|position| swap(u64::MAX - position)).collect();
             let batch = WriteBatch::of(FIRST, &commands).unwrap();
             let expected = (2..)
                 .zip(commands)

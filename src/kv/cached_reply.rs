@@ -13,11 +13,11 @@
 
 use super::command::Reply;
 use super::limits::LimitError;
-use super::snapshot::format::FIRST_VERSION;
+use super::snapshot::format::FIRST_FORMAT_VERSION;
 use super::transaction::{AbortReason, Aborted, Transacted};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Kept {
+pub(super) struct CachedReply {
     pub(super) kind: u8,
     pub(super) first: u64,
     pub(super) second: u64,
@@ -32,7 +32,7 @@ const ABORT_REASONS: [AbortReason; 5] = [
     AbortReason::Outside,
 ];
 
-impl From<Reply> for Kept {
+impl From<Reply> for CachedReply {
     fn from(reply: Reply) -> Self {
         let (kind, first, second) = match reply {
             Reply::Put { version } => (1, version, 0),
@@ -48,21 +48,21 @@ impl From<Reply> for Kept {
     }
 }
 
-impl From<Result<Transacted, Aborted>> for Kept {
+impl From<Result<Transacted, Aborted>> for CachedReply {
     fn from(result: Result<Transacted, Aborted>) -> Self {
         let (kind, first, second) = match result {
             Ok(Transacted::Done { version, number }) => (9, version, number.cast_unsigned()),
             Ok(Transacted::Unmet { condition, current }) => (10, condition as u64, current),
             Err(Aborted { step, why }) => {
-                let place = ABORT_REASONS.iter().position(|reason| *reason == why);
-                (11, step as u64, place.map_or(0, |place| place as u64 + 1))
+                let position = ABORT_REASONS.iter().position(|reason| *reason == why);
+                (11, step as u64, position.map_or(0, |position| position as u64 + 1))
             }
         };
         Self { kind, first, second }
     }
 }
 
-impl Kept {
+impl CachedReply {
     /// The reply to a write; `None` if this is not a write's reply.
     pub(super) fn reply(self) -> Option<Reply> {
         Some(match (self.kind, self.first, self.second) {
@@ -84,13 +84,13 @@ impl Kept {
 
     /// The result of a transaction; `None` if this is not a transaction's result.
     pub(super) fn transacted(self) -> Option<Result<Transacted, Aborted>> {
-        let place = |number: u64| usize::try_from(number).ok();
+        let position = |number: u64| usize::try_from(number).ok();
         Some(match (self.kind, self.first, self.second) {
             (9, version, number) => Ok(Transacted::Done { version, number: number.cast_signed() }),
-            (10, condition, current) => Ok(Transacted::Unmet { condition: place(condition)?, current }),
+            (10, condition, current) => Ok(Transacted::Unmet { condition: position(condition)?, current }),
             (11, step, reason) => {
-                let why = *ABORT_REASONS.get(place(reason.checked_sub(1)?)?)?;
-                Err(Aborted { step: place(step)?, why })
+                let why = *ABORT_REASONS.get(position(reason.checked_sub(1)?)?)?;
+                Err(Aborted { step: position(step)?, why })
             }
             _ => return None,
         })
@@ -98,6 +98,6 @@ impl Kept {
 
     /// Whether this is a valid reply in the given snapshot format version.
     pub(super) fn is_known(self, version: u8) -> bool {
-        self.reply().is_some() || version > FIRST_VERSION && self.transacted().is_some()
+        self.reply().is_some() || version > FIRST_FORMAT_VERSION && self.transacted().is_some()
     }
 }

@@ -17,7 +17,7 @@ use bytes::Bytes;
 use raftmap_storage::types::Index;
 use serde::{Deserialize, Serialize};
 
-use super::command_ref::Change;
+use super::command_ref::CommandRef;
 use super::limits::{LimitError, Limits};
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::{self, CodecError, octets};
@@ -95,7 +95,7 @@ pub struct Fingerprint(pub u32);
 impl Command {
     /// Equal for equal commands; different commands collide with a chance of about 1 in 2^32.
     pub fn fingerprint(&self) -> Fingerprint {
-        Change::from(self).fingerprint()
+        CommandRef::from(self).fingerprint()
     }
 
     /// The key that the command changes.
@@ -124,7 +124,7 @@ impl Command {
     /// # Errors
     /// [`LimitError`] says which limit and by how much.
     pub fn check(&self, limits: &Limits) -> Result<(), LimitError> {
-        Change::from(self).check(limits)
+        CommandRef::from(self).check(limits)
     }
 }
 

@@ -11,78 +11,78 @@ use crate::codec::{Reader, put_number, put_octets};
 
 /// A [`Command`] that borrows its key and value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Change<'a> {
-    pub(crate) verb: Verb,
+pub(crate) struct CommandRef<'a> {
+    pub(crate) verb: CommandVerb,
     pub(crate) key: &'a [u8],
     /// Empty for a delete.
     pub(crate) value: &'a [u8],
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verb {
+pub(crate) enum CommandVerb {
     Put,
     Append,
     Delete,
     CompareAndPut { version: u64 },
 }
 
-impl<'a> From<&'a Command> for Change<'a> {
+impl<'a> From<&'a Command> for CommandRef<'a> {
     fn from(command: &'a Command) -> Self {
         match command {
-            Command::Put { key, value } => Self { verb: Verb::Put, key, value },
-            Command::Append { key, value } => Self { verb: Verb::Append, key, value },
-            Command::Delete { key } => Self { verb: Verb::Delete, key, value: &[] },
+            Command::Put { key, value } => Self { verb: CommandVerb::Put, key, value },
+            Command::Append { key, value } => Self { verb: CommandVerb::Append, key, value },
+            Command::Delete { key } => Self { verb: CommandVerb::Delete, key, value: &[] },
             Command::CompareAndPut { key, version, value } => {
-                Self { verb: Verb::CompareAndPut { version: *version }, key, value }
+                Self { verb: CommandVerb::CompareAndPut { version: *version }, key, value }
             }
         }
     }
 }
 
-impl From<Change<'_>> for Command {
+impl From<CommandRef<'_>> for Command {
     /// Copies the key and the value into one allocation.
-    fn from(Change { verb, key, value }: Change<'_>) -> Self {
+    fn from(CommandRef { verb, key, value }: CommandRef<'_>) -> Self {
         let mut value = Bytes::from([key, value].concat());
         let key = value.split_to(key.len());
         match verb {
-            Verb::Put => Self::Put { key, value },
-            Verb::Append => Self::Append { key, value },
-            Verb::Delete => Self::Delete { key },
-            Verb::CompareAndPut { version } => Self::CompareAndPut { key, version, value },
+            CommandVerb::Put => Self::Put { key, value },
+            CommandVerb::Append => Self::Append { key, value },
+            CommandVerb::Delete => Self::Delete { key },
+            CommandVerb::CompareAndPut { version } => Self::CompareAndPut { key, version, value },
         }
     }
 }
 
-impl<'a> Change<'a> {
+impl<'a> CommandRef<'a> {
     /// Decodes a [`Command`], whose variants are matched by their bincode tags.
     #[inline]
     pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
         let tag = rest.number()?;
         let key = rest.octets()?;
         let verb = match tag {
-            0 => Verb::Put,
-            1 => Verb::Append,
-            2 => Verb::Delete,
-            3 => Verb::CompareAndPut { version: rest.number()? },
+            0 => CommandVerb::Put,
+            1 => CommandVerb::Append,
+            2 => CommandVerb::Delete,
+            3 => CommandVerb::CompareAndPut { version: rest.number()? },
             _ => return None,
         };
-        let value = if verb == Verb::Delete { &[] } else { rest.octets()? };
+        let value = if verb == CommandVerb::Delete { &[] } else { rest.octets()? };
         Some(Self { verb, key, value })
     }
 
     /// Appends the encoding of the [`Command`].
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         out.push(match self.verb {
-            Verb::Put => 0,
-            Verb::Append => 1,
-            Verb::Delete => 2,
-            Verb::CompareAndPut { .. } => 3,
+            CommandVerb::Put => 0,
+            CommandVerb::Append => 1,
+            CommandVerb::Delete => 2,
+            CommandVerb::CompareAndPut { .. } => 3,
         });
         put_octets(out, self.key);
-        if let Verb::CompareAndPut { version } = self.verb {
+        if let CommandVerb::CompareAndPut { version } = self.verb {
             put_number(out, version);
         }
-        if self.verb != Verb::Delete {
+        if self.verb != CommandVerb::Delete {
             put_octets(out, self.value);
         }
     }
@@ -90,12 +90,13 @@ impl<'a> Change<'a> {
     /// See [`Command::fingerprint`].
     pub(super) fn fingerprint(&self) -> Fingerprint {
         let (kind, version) = match self.verb {
-            Verb::Put => (0, 0),
-            Verb::Append => (1, 0),
-            Verb::Delete => (2, 0),
-            Verb::CompareAndPut { version } => (3, version),
+            CommandVerb::Put => (0, 0),
+            CommandVerb::Append => (1, 0),
+            CommandVerb::Delete => (2, 0),
+            CommandVerb::CompareAndPut { version } => (3, version),
         };
-        let sum = absorb(absorb(mix(kind ^ ODD[0], version ^ ODD[1]), self.key), self.value);
+        let sum =
+            absorb(absorb(mix(kind ^ HASH_CONSTANTS[0], version ^ HASH_CONSTANTS[1]), self.key), self.value);
         Fingerprint((sum ^ sum >> 32) as u32)
     }
 
@@ -107,7 +108,7 @@ impl<'a> Change<'a> {
 }
 
 /// Odd numbers without a pattern: those of SplitMix64.
-const ODD: [u64; 3] = [0x9E37_79B9_7F4A_7C15, 0xBF58_476D_1CE4_E5B9, 0x94D0_49BB_1331_11EB];
+const HASH_CONSTANTS: [u64; 3] = [0x9E37_79B9_7F4A_7C15, 0xBF58_476D_1CE4_E5B9, 0x94D0_49BB_1331_11EB];
 
 /// Both halves of the product, folded into one.
 fn mix(one: u64, other: u64) -> u64 {
@@ -119,12 +120,12 @@ fn mix(one: u64, other: u64) -> u64 {
 /// multiplication waits for another. Only accidents are guarded against: a session's clients have one owner.
 fn absorb(mut sum: u64, bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<16>();
-    let mut masks = (ODD[0], ODD[1]);
+    let mut masks = (HASH_CONSTANTS[0], HASH_CONSTANTS[1]);
     let mut add = |block: u128| {
         sum = sum.wrapping_add(mix(block as u64 ^ masks.0, (block >> 64) as u64 ^ masks.1));
-        masks = (masks.0.wrapping_add(ODD[1]), masks.1.wrapping_add(ODD[2]));
+        masks = (masks.0.wrapping_add(HASH_CONSTANTS[1]), masks.1.wrapping_add(HASH_CONSTANTS[2]));
     };
     blocks.iter().for_each(|block| add(u128::from_le_bytes(*block)));
     add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
-    mix(sum ^ ODD[2], bytes.len() as u64 ^ ODD[0])
+    mix(sum ^ HASH_CONSTANTS[2], bytes.len() as u64 ^ HASH_CONSTANTS[0])
 }

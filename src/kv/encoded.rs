@@ -32,7 +32,7 @@ pub(crate) struct StepRef<'a> {
     pub(crate) key: &'a [u8],
     /// Empty if the step has none.
     pub(crate) value: &'a [u8],
-    pub(crate) life_ms: Option<u64>,
+    pub(crate) ttl_ms: Option<u64>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -118,7 +118,7 @@ impl<'a> StepRef<'a> {
         let tag = rest.number()?;
         if tag == 5 {
             let (key, end) = read_range(rest)?;
-            return Some(Self { verb: StepVerb::Clear(end), key, value: &[], life_ms: None });
+            return Some(Self { verb: StepVerb::Clear(end), key, value: &[], ttl_ms: None });
         }
         let key = rest.octets()?;
         let (verb, value, has_ttl) = match tag {
@@ -131,8 +131,8 @@ impl<'a> StepRef<'a> {
             7 => (StepVerb::Replace, rest.octets()?, false),
             _ => return None,
         };
-        let life_ms = if has_ttl { rest.optional(Reader::number)? } else { None };
-        Some(Self { verb, key, value, life_ms })
+        let ttl_ms = if has_ttl { rest.optional(Reader::number)? } else { None };
+        Some(Self { verb, key, value, ttl_ms })
     }
 
     /// See [`Step::length`].
@@ -143,16 +143,16 @@ impl<'a> StepRef<'a> {
 }
 
 impl From<StepRef<'_>> for Step {
-    fn from(StepRef { verb, key, value, life_ms }: StepRef<'_>) -> Self {
+    fn from(StepRef { verb, key, value, ttl_ms }: StepRef<'_>) -> Self {
         let (key, value) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(value));
         match verb {
-            StepVerb::Put => Self::Put { key, value, life_ms },
+            StepVerb::Put => Self::Put { key, value, ttl_ms },
             StepVerb::Append => Self::Append { key, value },
             StepVerb::Delete => Self::Delete { key },
-            StepVerb::Add { by } => Self::Add { key, by, life_ms },
-            StepVerb::Insert => Self::Insert { prefix: key, value, life_ms },
+            StepVerb::Add { by } => Self::Add { key, by, ttl_ms },
+            StepVerb::Insert => Self::Insert { prefix: key, value, ttl_ms },
             StepVerb::Clear(end) => Self::Clear { keys: end.keys(key, Bytes::copy_from_slice) },
-            StepVerb::Touch => Self::Touch { key, life_ms },
+            StepVerb::Touch => Self::Touch { key, ttl_ms },
             StepVerb::Replace => Self::Replace { key, value },
         }
     }

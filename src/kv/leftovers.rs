@@ -13,16 +13,16 @@ use super::store::ttl::EXPIRED_PER_TICK;
 use super::transaction::{Condition, Transaction};
 
 /// The version bound of the mark's condition. No log reaches this index.
-const MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
+const LEASE_MARK: u64 = u64::from_be_bytes(*b"\xffleased!");
 
 /// A leased key, with the expiry time that its lease has set.
-pub type Leased = (Bytes, LogTime);
+pub type LeasedKeyExpiry = (Bytes, LogTime);
 
 impl Transaction {
     /// Marks the TTLs that this transaction sets as those of a lease.
     pub(crate) fn of_lease(self) -> Self {
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
-        self.when(Condition::Count { keys, pairs: 0..=0, since: MARK })
+        self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK })
     }
 
     pub(super) fn is_of_lease(&self) -> bool {
@@ -33,7 +33,7 @@ impl Transaction {
 impl Condition {
     /// Whether this is the mark, which counts as a transaction's last condition.
     pub(super) fn marks_lease(&self) -> bool {
-        matches!(self, Self::Count { since: MARK, .. })
+        matches!(self, Self::Count { since: LEASE_MARK, .. })
     }
 }
 
@@ -44,14 +44,14 @@ impl StateMachine {
     }
 
     /// The leased keys, in order.
-    pub(crate) fn leased(&self) -> impl Iterator<Item = Leased> {
+    pub(crate) fn leased(&self) -> impl Iterator<Item = LeasedKeyExpiry> {
         let ttls = &self.pairs.ttls;
-        ttls.leased.iter().filter_map(|key| Some((Bytes::copy_from_slice(key), *ttls.ends.get(key)?)))
+        ttls.leased.iter().filter_map(|key| Some((Bytes::copy_from_slice(key), *ttls.expiries.get(key)?)))
     }
 
     /// Tells a map that was loaded from a snapshot of a leased key. Ignored if the key has another expiry time.
-    pub(crate) fn recall_leased(&mut self, (key, end): &Leased) {
-        if self.pairs.ttls.ends.get(&key[..]) == Some(end) {
+    pub(crate) fn recall_leased(&mut self, (key, end): &LeasedKeyExpiry) {
+        if self.pairs.ttls.expiries.get(&key[..]) == Some(end) {
             self.pairs.ttls.lease(key);
         }
     }
@@ -77,7 +77,7 @@ mod tests {
         map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })
             .unwrap();
         let mut check = |mut transaction: Transaction, is_leased: bool| {
-            transaction.put_behind(b"prefix/");
+            transaction.prepend_prefix(b"prefix/");
             let index = map.applied_index().0 + 1;
             let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
             let request = Request::Transact { owner, transact: Transact { id, transaction } };

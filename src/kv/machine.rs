@@ -5,21 +5,21 @@ use std::fmt;
 use raftmap_storage::table::TableError;
 use raftmap_storage::types::{Index, Position};
 
-use super::cached_reply::Kept;
+use super::cached_reply::CachedReply;
 use super::command::{
     Fingerprint, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionError, SessionId,
 };
-use super::command_ref::Change;
+use super::command_ref::CommandRef;
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::operation::{Operation, WriteRef};
 use super::query::history::{Effect, Observer};
 use super::query::scan::{Page, Scan};
-use super::session::{Executed, Sessions};
-use super::snapshot::format::{FIRST_VERSION, VERSION};
+use super::session::{ExecutedRequest, Sessions};
+use super::snapshot::format::{FIRST_FORMAT_VERSION, FORMAT_VERSION};
 use super::snapshot::write::Image;
 use super::span::Span;
-use super::store::pairs::{Pairs, Versioned};
+use super::store::pairs::{PairStore, Versioned};
 use super::store::tree::PREFETCH_KEYS;
 use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
 use super::transaction::{Aborted, Transact, Transacted};
@@ -52,7 +52,7 @@ pub struct StateMachine {
     pub(super) version: u8,
     pub(super) log_time: LogTime,
     pub(super) applied: Position,
-    pub(super) pairs: Pairs,
+    pub(super) pairs: PairStore,
     pub(super) sessions: Sessions,
 }
 
@@ -72,10 +72,10 @@ impl StateMachine {
     pub fn new(limits: Limits) -> Self {
         Self {
             limits,
-            version: FIRST_VERSION,
+            version: FIRST_FORMAT_VERSION,
             log_time: LogTime::default(),
             applied: Position::ZERO,
-            pairs: Pairs::default(),
+            pairs: PairStore::default(),
             sessions: Sessions::default(),
         }
     }
@@ -134,7 +134,7 @@ impl StateMachine {
         })
     }
 
-    /// As [`StateMachine::apply_bytes`], for the write at `place` of a span, from 0.
+    /// As [`StateMachine::apply_bytes`], for the write at `offset` of a span, from 0.
     ///
     /// # Errors
     /// As [`StateMachine::apply`].
@@ -145,13 +145,13 @@ impl StateMachine {
         &mut self,
         position: Position,
         span: &Span<'_>,
-        place: usize,
+        offset: usize,
         mut observer: impl FnMut(&[u8], Effect<'_>),
     ) -> ReadResult<Outcome> {
-        if place.is_multiple_of(PREFETCH_KEYS) {
-            self.prefetch_keys(span.writes[place..].iter().flat_map(|write| write.operation.keys()));
+        if offset.is_multiple_of(PREFETCH_KEYS) {
+            self.prefetch_keys(span.writes[offset..].iter().flat_map(|write| write.operation.keys()));
         }
-        self.apply_write(position, span.at, span.writes[place], &mut observer)
+        self.apply_write(position, span.at, span.writes[offset], &mut observer)
     }
 
     fn apply_write(
@@ -254,11 +254,11 @@ impl StateMachine {
         &mut self,
         owner: Owner,
         id: RequestId,
-        change: Change<'_>,
+        change: CommandRef<'_>,
         observer: &mut impl Observer,
     ) -> ReadResult<Outcome> {
         let version = self.applied.index.0;
-        let run = |pairs: &mut Pairs, limits: &Limits| pairs.execute(change, version, limits, observer);
+        let run = |pairs: &mut PairStore, limits: &Limits| pairs.execute(change, version, limits, observer);
         Ok(match self.once(owner, id, change.fingerprint(), |kept| kept.reply(), run)? {
             Ok((at, reply)) if at == self.applied.index => Outcome::Executed { at, reply },
             Ok((at, reply)) => Outcome::Duplicate { at, reply },
@@ -272,11 +272,11 @@ impl StateMachine {
         owner: Owner,
         id: RequestId,
         fingerprint: Fingerprint,
-        run: impl FnOnce(&mut Pairs, u64, LogTime, &Limits) -> ReadResult<Result<Transacted, Aborted>>,
+        run: impl FnOnce(&mut PairStore, u64, LogTime, &Limits) -> ReadResult<Result<Transacted, Aborted>>,
     ) -> ReadResult<Outcome> {
-        self.version = VERSION;
+        self.version = FORMAT_VERSION;
         let (version, now) = (self.applied.index.0, self.log_time);
-        let run = |pairs: &mut Pairs, limits: &Limits| run(pairs, version, now, limits);
+        let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
         Ok(match self.once(owner, id, fingerprint, |kept| kept.transacted(), run)? {
             Ok((at, result)) => Outcome::Transacted { at, result },
             Err(reason) => Outcome::Refused { reason },
@@ -284,25 +284,25 @@ impl StateMachine {
     }
 
     /// Runs a request unless its session has its result already. Returns the index of the entry that executed it, and the result.
-    fn once<R: Copy + Into<Kept>>(
+    fn once<R: Copy + Into<CachedReply>>(
         &mut self,
         owner: Owner,
         id: RequestId,
         fingerprint: Fingerprint,
-        recall: impl FnOnce(Kept) -> Option<R>,
-        run: impl FnOnce(&mut Pairs, &Limits) -> ReadResult<R>,
+        recall: impl FnOnce(CachedReply) -> Option<R>,
+        run: impl FnOnce(&mut PairStore, &Limits) -> ReadResult<R>,
     ) -> ReadResult<Result<(Index, R), SessionError>> {
         Ok(match self.sessions.begin(owner, id, self.log_time, &self.limits) {
             Err(reason) => Err(reason),
             Ok((Some(executed), _)) if executed.is_another(fingerprint) => Err(SessionError::NumberTaken),
-            Ok((Some(Executed { at, reply, .. }), _)) => {
+            Ok((Some(ExecutedRequest { at, reply, .. }), _)) => {
                 sometimes!("a write came twice and was answered from its session");
                 recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
             }
             Ok((None, vacancy)) => {
                 let (at, result) = (self.applied.index, run(&mut self.pairs, &self.limits)?);
                 let (reply, fingerprint) = (result.into(), Some(fingerprint));
-                vacancy.record(Executed { sequence: id.sequence, at, reply, fingerprint });
+                vacancy.record(ExecutedRequest { sequence: id.sequence, at, reply, fingerprint });
                 Ok((at, result))
             }
         })
@@ -362,13 +362,13 @@ impl StateMachine {
 
     /// What is left of this key's TTL at the last entry's log time.
     pub(crate) fn ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
-        let end = self.pairs.ttls.ends.get(key)?;
+        let end = self.pairs.ttls.expiries.get(key)?;
         Some(std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0)))
     }
 
     /// Number of keys with a TTL.
     pub fn ttls_len(&self) -> usize {
-        self.pairs.ttls.ends.len()
+        self.pairs.ttls.expiries.len()
     }
 
     /// Number of keys.

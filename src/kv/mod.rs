@@ -30,14 +30,14 @@ mod transaction;
 mod void;
 
 pub use self::batch::{BATCH_BYTES_MAX, BATCH_WRITES_MAX, WriteBatch};
-pub(crate) use self::batch::{BatchBuilder, Unencoded};
+pub(crate) use self::batch::{BatchBuilder, UnencodedWrite};
 pub use self::command::{
     Command, Fingerprint, LogTime, Outcome, Owner, Proposal, Reply, Request, RequestId, SessionError,
     SessionId, Write,
 };
-pub(crate) use self::command_ref::{Change, Verb};
-pub use self::layers::{Frozen, ReadResult};
-pub use self::leftovers::Leased;
+pub(crate) use self::command_ref::{CommandRef, CommandVerb};
+pub use self::layers::{FrozenTree, ReadResult};
+pub use self::leftovers::LeasedKeyExpiry;
 pub use self::limits::{KEY_BYTES_MAX, LimitError, Limits, LimitsError, VALUE_BYTES_MAX, WINDOW_MIN};
 pub use self::machine::{ApplyError, StateMachine};
 pub(crate) use self::operation::{Operation, WriteRef};
@@ -49,13 +49,13 @@ pub use self::query::read_snapshot::{
 };
 pub use self::query::scan::{Keys, PAGE_BYTES, PAGE_PAIRS, Page, Pair, Scan};
 pub use self::query::select::{SELECTED_BYTES_MAX, Select, Selected, Wanted, WantedKey, WithTtl};
-pub use self::query::watch::{Changed, Through, WatchRequest, WatchResponse};
-pub(crate) use self::snapshot::read::Outline;
-pub use self::snapshot::read::{Restore, RestoreError};
+pub use self::query::watch::{KeyChange, LoadedThrough, WatchRequest, WatchResponse};
+pub(crate) use self::snapshot::read::SnapshotOutline;
+pub use self::snapshot::read::{RestoreError, SnapshotDecoder};
 pub use self::snapshot::write::{Chunks, Image};
 pub(crate) use self::span::SpanBuilder;
 pub use self::span::{MalformedSpan, Span};
-pub use self::store::footprint::{Conditions, Growth};
+pub use self::store::footprint::{ConditionState, Growth};
 pub use self::store::pairs::Versioned;
 pub use self::store::tree::PREFETCH_KEYS;
 pub use self::transaction::{

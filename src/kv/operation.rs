@@ -2,7 +2,7 @@
 //! leader and the map all handle writes in this form.
 
 use super::command::{Fingerprint, LogTime, Owner, Request, RequestId, SessionId, Write};
-use super::command_ref::Change;
+use super::command_ref::CommandRef;
 use super::encoded::TransactionRef;
 use super::limits::Limits;
 use super::transaction::{Transact, TransactionError};
@@ -21,7 +21,7 @@ pub(super) const WRITE_OVERHEAD: usize = 9 + (1 + 16 + 3 * 9) + OPERATION_OVERHE
 /// What a write does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Operation<'a> {
-    Command(Change<'a>),
+    Command(CommandRef<'a>),
     Transaction(TransactionRef<'a>),
 }
 
@@ -38,7 +38,7 @@ impl<'a> Operation<'a> {
     #[inline]
     pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
         let Some(after) = rest.0.strip_prefix(&[TRANSACTION_TAG]) else {
-            return Change::read(rest).map(Self::Command);
+            return CommandRef::read(rest).map(Self::Command);
         };
         rest.0 = after;
         TransactionRef::read(rest).map(Self::Transaction)
@@ -100,7 +100,7 @@ impl<'a> WriteRef<'a> {
         let mut rest = Reader(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
         let (at, [tag], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_id(&mut rest)?);
         let operation = match tag {
-            WRITE_TAG => Operation::Command(Change::read(&mut rest)?),
+            WRITE_TAG => Operation::Command(CommandRef::read(&mut rest)?),
             TRANSACT_TAG => Operation::Transaction(TransactionRef::read(&mut rest)?),
             _ => return None,
         };

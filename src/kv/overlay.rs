@@ -12,21 +12,21 @@ use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::Observer;
 use super::query::scan::Keys;
-use super::store::pairs::Pairs;
+use super::store::pairs::PairStore;
 use super::transaction::{
     AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, pushed_key, sum,
 };
 
 /// The pending changes of the steps so far.
 struct Overlay<'a> {
-    pairs: &'a Pairs,
+    pairs: &'a PairStore,
     limits: &'a Limits,
     version: u64,
     now: LogTime,
     /// New values by key; `None`: removed.
     changed: BTreeMap<Bytes, Option<Bytes>>,
     /// New expiry times by key; `None`: no TTL.
-    ends: BTreeMap<Bytes, Option<LogTime>>,
+    expiries: BTreeMap<Bytes, Option<LogTime>>,
     /// Bytes of all values stored, including those that a later step overwrote.
     stored: u64,
     /// Pairs examined by clear steps.
@@ -35,29 +35,29 @@ struct Overlay<'a> {
 }
 
 /// Why a step has ended its transaction.
-enum Stopped {
+enum StepFailure {
     Aborted(AbortReason),
-    Unread(TableError),
+    TableRead(TableError),
 }
 
-impl From<AbortReason> for Stopped {
+impl From<AbortReason> for StepFailure {
     fn from(reason: AbortReason) -> Self {
         Self::Aborted(reason)
     }
 }
 
-impl From<TableError> for Stopped {
+impl From<TableError> for StepFailure {
     fn from(error: TableError) -> Self {
-        Self::Unread(error)
+        Self::TableRead(error)
     }
 }
 
-impl Pairs {
+impl PairStore {
     /// The first condition that is not met, and what was found instead.
     pub(super) fn first_unmet(&self, conditions: &[Condition]) -> ReadResult<Option<(usize, u64)>> {
-        for (place, condition) in conditions.iter().enumerate() {
+        for (position, condition) in conditions.iter().enumerate() {
             if let Some(current) = self.unmet(condition)? {
-                return Ok(Some((place, current)));
+                return Ok(Some((position, current)));
             }
         }
         Ok(None)
@@ -99,21 +99,21 @@ impl Pairs {
             return Ok(Ok(Transacted::Unmet { condition, current }));
         }
         let mut overlay = Overlay::new(self, version, now, limits);
-        for (place, step) in transaction.steps.iter().enumerate() {
-            match overlay.play(place, step) {
+        for (position, step) in transaction.steps.iter().enumerate() {
+            match overlay.play(position, step) {
                 Ok(()) => {}
-                Err(Stopped::Aborted(why)) => return Ok(Err(Aborted { step: place, why })),
-                Err(Stopped::Unread(error)) => return Err(error),
+                Err(StepFailure::Aborted(why)) => return Ok(Err(Aborted { step: position, why })),
+                Err(StepFailure::TableRead(error)) => return Err(error),
             }
         }
-        let Overlay { changed, ends, number, .. } = overlay;
+        let Overlay { changed, expiries, number, .. } = overlay;
         for (key, value) in changed {
             match value {
                 Some(value) => self.store(&key, &value, version, observer)?,
                 None => _ = self.remove(&key, observer)?,
             }
         }
-        for (key, end) in ends {
+        for (key, end) in expiries {
             self.let_live(&key, end);
             if end.is_some() && transaction.is_of_lease() {
                 self.ttls.lease(&key);
@@ -124,15 +124,15 @@ impl Pairs {
 }
 
 impl<'a> Overlay<'a> {
-    fn new(pairs: &'a Pairs, version: u64, now: LogTime, limits: &'a Limits) -> Self {
-        let (changed, ends) = (BTreeMap::new(), BTreeMap::new());
-        Self { pairs, limits, version, now, changed, ends, stored: 0, cleared: 0, number: 0 }
+    fn new(pairs: &'a PairStore, version: u64, now: LogTime, limits: &'a Limits) -> Self {
+        let (changed, expiries) = (BTreeMap::new(), BTreeMap::new());
+        Self { pairs, limits, version, now, changed, expiries, stored: 0, cleared: 0, number: 0 }
     }
 
-    fn play(&mut self, place: usize, step: &Step) -> Result<(), Stopped> {
+    fn play(&mut self, position: usize, step: &Step) -> Result<(), StepFailure> {
         match step {
-            Step::Put { key, value, life_ms } => {
-                self.let_live(key, *life_ms);
+            Step::Put { key, value, ttl_ms } => {
+                self.let_live(key, *ttl_ms);
                 self.store(key.clone(), value.clone())
             }
             Step::Append { key, value } => {
@@ -144,23 +144,23 @@ impl<'a> Overlay<'a> {
                 self.remove(key.clone());
                 Ok(())
             }
-            Step::Add { key, by, life_ms } => {
+            Step::Add { key, by, ttl_ms } => {
                 let found = self.value(key)?;
                 if found.is_none() {
-                    self.let_live(key, *life_ms);
+                    self.let_live(key, *ttl_ms);
                 }
                 self.number = sum(found.as_deref(), *by)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
-            Step::Insert { prefix, value, life_ms } => {
-                let key = pushed_key(prefix, self.version, place);
-                self.let_live(&key, *life_ms);
+            Step::Insert { prefix, value, ttl_ms } => {
+                let key = pushed_key(prefix, self.version, position);
+                self.let_live(&key, *ttl_ms);
                 self.store(key, value.clone())
             }
-            Step::Touch { key, life_ms } => {
+            Step::Touch { key, ttl_ms } => {
                 let is_there = self.has(key)?;
                 if is_there {
-                    self.let_live(key, *life_ms);
+                    self.let_live(key, *ttl_ms);
                 }
                 self.number = is_there.into();
                 Ok(())
@@ -169,13 +169,13 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    fn let_live(&mut self, key: &Bytes, life_ms: Option<u64>) {
-        let end = life_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
-        self.ends.insert(key.clone(), end);
+    fn let_live(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
+        let end = ttl_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
+        self.expiries.insert(key.clone(), end);
     }
 
     fn remove(&mut self, key: Bytes) {
-        self.ends.insert(key.clone(), None);
+        self.expiries.insert(key.clone(), None);
         self.changed.insert(key, None);
     }
 
@@ -194,7 +194,7 @@ impl<'a> Overlay<'a> {
     }
 
     /// The total is limited too: repeated appends to one value could copy far more bytes than the transaction holds.
-    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), Stopped> {
+    fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), StepFailure> {
         let length = value.len() as u64;
         self.stored += length;
         if self.limits.check_value(length).is_err() || self.stored > self.limits.stored_bytes() {
@@ -204,7 +204,7 @@ impl<'a> Overlay<'a> {
         Ok(())
     }
 
-    fn clear(&mut self, keys: &Keys) -> Result<(), Stopped> {
+    fn clear(&mut self, keys: &Keys) -> Result<(), StepFailure> {
         let room = (COUNTED_MAX as usize).saturating_sub(self.cleared);
         let mut there = Vec::new();
         self.pairs.each_key(keys, None, |key, _| {

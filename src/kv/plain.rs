@@ -12,30 +12,30 @@ use super::encoded::{StepRef, StepVerb, TransactionRef};
 use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::{Effect, Observer};
-use super::store::pairs::Pairs;
+use super::store::pairs::PairStore;
 use super::transaction::{Transacted, pushed_key, sum};
 
 /// From this many puts on, whole pages may go into the tree.
-const BULK_MIN: usize = 3;
+const BULK_PUTS_MIN: usize = 3;
 
-type Plan<'a> = SmallVec<[Planned<'a>; 2]>;
+type StepPlan<'a> = SmallVec<[PlannedStep<'a>; 2]>;
 
 /// What one step does to its key.
-struct Planned<'a> {
+struct PlannedStep<'a> {
     key: Cow<'a, [u8]>,
-    value: Value<'a>,
+    value: PlannedValue<'a>,
     /// The key's new TTL in milliseconds, or that it has none. `None`: unchanged.
-    life_ms: Option<Option<u64>>,
+    ttl_ms: Option<Option<u64>>,
 }
 
-enum Value<'a> {
+enum PlannedValue<'a> {
     Kept,
     Stored(Cow<'a, [u8]>),
     Removed,
 }
 
-impl Pairs {
-    /// As [`Pairs::transact`], if the transaction is plain. Otherwise `None`, and nothing has changed.
+impl PairStore {
+    /// As [`PairStore::transact`], if the transaction is plain. Otherwise `None`, and nothing has changed.
     pub(super) fn transact_in_place(
         &mut self,
         transaction: TransactionRef<'_>,
@@ -48,26 +48,26 @@ impl Pairs {
             return Ok(None);
         }
         let mut is_of_lease = false;
-        for (place, condition) in transaction.conditions().enumerate() {
+        for (position, condition) in transaction.conditions().enumerate() {
             if let Some(current) = self.unmet(&condition)? {
-                return Ok(Some(Transacted::Unmet { condition: place, current }));
+                return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
             is_of_lease = condition.marks_lease();
         }
-        let is_put = |step: StepRef<'_>| step.verb == StepVerb::Put && step.life_ms.is_none();
-        if transaction.step_count >= BULK_MIN && transaction.steps().all(is_put) {
+        let is_put = |step: StepRef<'_>| step.verb == StepVerb::Put && step.ttl_ms.is_none();
+        if transaction.step_count >= BULK_PUTS_MIN && transaction.steps().all(is_put) {
             return self.put_all(transaction, version, limits, observer);
         }
         let Some((plan, number)) = self.plan(transaction, version, limits)? else { return Ok(None) };
-        for Planned { key, value, life_ms } in &plan {
+        for PlannedStep { key, value, ttl_ms } in &plan {
             match value {
-                Value::Kept => {}
-                Value::Stored(value) => self.store(key, value, version, observer)?,
-                Value::Removed => _ = self.remove(key, observer)?,
+                PlannedValue::Kept => {}
+                PlannedValue::Stored(value) => self.store(key, value, version, observer)?,
+                PlannedValue::Removed => _ = self.remove(key, observer)?,
             }
-            let Some(life_ms) = life_ms else { continue };
-            self.let_live(key, life_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
-            if life_ms.is_some() && is_of_lease {
+            let Some(ttl_ms) = ttl_ms else { continue };
+            self.let_live(key, ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
+            if ttl_ms.is_some() && is_of_lease {
                 self.ttls.lease(key);
             }
         }
@@ -80,39 +80,39 @@ impl Pairs {
         transaction: TransactionRef<'a>,
         version: u64,
         limits: &Limits,
-    ) -> ReadResult<Option<(Plan<'a>, i64)>> {
-        let (mut plan, mut number, mut stored) = (Plan::new(), 0, 0);
-        for (place, StepRef { verb, key, value, life_ms }) in transaction.steps().enumerate() {
-            let (value, life_ms) = match verb {
-                StepVerb::Put | StepVerb::Insert => (Value::Stored(value.into()), Some(life_ms)),
-                StepVerb::Replace => (Value::Stored(value.into()), None),
-                StepVerb::Delete => (Value::Removed, None),
+    ) -> ReadResult<Option<(StepPlan<'a>, i64)>> {
+        let (mut plan, mut number, mut stored) = (StepPlan::new(), 0, 0);
+        for (position, StepRef { verb, key, value, ttl_ms }) in transaction.steps().enumerate() {
+            let (value, ttl_ms) = match verb {
+                StepVerb::Put | StepVerb::Insert => (PlannedValue::Stored(value.into()), Some(ttl_ms)),
+                StepVerb::Replace => (PlannedValue::Stored(value.into()), None),
+                StepVerb::Delete => (PlannedValue::Removed, None),
                 StepVerb::Add { by } => {
                     let found = self.value(key)?;
                     let Ok(sum) = sum(found.as_deref(), by) else { return Ok(None) };
                     number = sum;
                     (
-                        Value::Stored(number.to_string().into_bytes().into()),
-                        found.is_none().then_some(life_ms),
+                        PlannedValue::Stored(number.to_string().into_bytes().into()),
+                        found.is_none().then_some(ttl_ms),
                     )
                 }
                 StepVerb::Touch => {
                     number = self.find(key)?.is_some().into();
-                    (Value::Kept, (number == 1).then_some(life_ms))
+                    (PlannedValue::Kept, (number == 1).then_some(ttl_ms))
                 }
                 StepVerb::Append | StepVerb::Clear(_) => return Ok(None),
             };
-            if let Value::Stored(value) = &value {
+            if let PlannedValue::Stored(value) = &value {
                 if limits.check_value(value.len() as u64).is_err() {
                     return Ok(None);
                 }
                 stored += value.len() as u64;
             }
             let key = match verb == StepVerb::Insert {
-                true => Vec::from(pushed_key(key, version, place)).into(),
+                true => Vec::from(pushed_key(key, version, position)).into(),
                 false => key.into(),
             };
-            plan.push(Planned { key, value, life_ms });
+            plan.push(PlannedStep { key, value, ttl_ms });
         }
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);

@@ -6,17 +6,17 @@ use super::command::Command;
 use super::query::read_snapshot::{SnapshotRead, SnapshotRequest};
 use super::query::scan::{Keys, Scan};
 use super::query::select::{Select, Wanted};
-use super::query::watch::{Through, WatchRequest};
+use super::query::watch::{LoadedThrough, WatchRequest};
 use super::transaction::{Condition, Step, Transaction};
 
 /// A type that contains keys.
 pub trait Prefixed {
     /// Prepends `prefix` to each key.
-    fn put_behind(&mut self, prefix: &[u8]);
+    fn prepend_prefix(&mut self, prefix: &[u8]);
 }
 
 impl Prefixed for Bytes {
-    fn put_behind(&mut self, prefix: &[u8]) {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
         if !prefix.is_empty() {
             *self = [prefix, self].concat().into();
         }
@@ -24,13 +24,13 @@ impl Prefixed for Bytes {
 }
 
 impl Prefixed for Keys {
-    fn put_behind(&mut self, prefix: &[u8]) {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
-            Self::Prefix(own) => own.put_behind(prefix),
+            Self::Prefix(own) => own.prepend_prefix(prefix),
             Self::Range { start, end } => {
-                start.put_behind(prefix);
+                start.prepend_prefix(prefix);
                 match end {
-                    Some(end) => end.put_behind(prefix),
+                    Some(end) => end.prepend_prefix(prefix),
                     None => *end = end_of(prefix),
                 }
             }
@@ -58,27 +58,29 @@ impl Keys {
 }
 
 impl Prefixed for Command {
-    fn put_behind(&mut self, prefix: &[u8]) {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
         let (Self::Put { key, .. }
         | Self::Append { key, .. }
         | Self::Delete { key }
         | Self::CompareAndPut { key, .. }) = self;
-        key.put_behind(prefix);
+        key.prepend_prefix(prefix);
     }
 }
 
 impl Prefixed for Condition {
-    fn put_behind(&mut self, prefix: &[u8]) {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
-            Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => key.put_behind(prefix),
-            Self::Count { keys, .. } => keys.put_behind(prefix),
+            Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => {
+                key.prepend_prefix(prefix)
+            }
+            Self::Count { keys, .. } => keys.prepend_prefix(prefix),
         }
     }
 }
 
 impl Prefixed for Transaction {
-    fn put_behind(&mut self, prefix: &[u8]) {
-        self.conditions.iter_mut().for_each(|condition| condition.put_behind(prefix));
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
+        self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
         for step in &mut self.steps {
             match step {
                 Step::Put { key, .. }
@@ -87,52 +89,52 @@ impl Prefixed for Transaction {
                 | Step::Add { key, .. }
                 | Step::Insert { prefix: key, .. }
                 | Step::Touch { key, .. }
-                | Step::Replace { key, .. } => key.put_behind(prefix),
-                Step::Clear { keys } => keys.put_behind(prefix),
+                | Step::Replace { key, .. } => key.prepend_prefix(prefix),
+                Step::Clear { keys } => keys.prepend_prefix(prefix),
             }
         }
     }
 }
 
 impl Prefixed for Scan {
-    fn put_behind(&mut self, prefix: &[u8]) {
-        self.keys.put_behind(prefix);
-        self.after.iter_mut().for_each(|key| key.put_behind(prefix));
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
+        self.keys.prepend_prefix(prefix);
+        self.after.iter_mut().for_each(|key| key.prepend_prefix(prefix));
     }
 }
 
 impl Prefixed for Select {
-    fn put_behind(&mut self, prefix: &[u8]) {
-        self.conditions.iter_mut().for_each(|condition| condition.put_behind(prefix));
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
+        self.conditions.iter_mut().for_each(|condition| condition.prepend_prefix(prefix));
         match &mut self.wanted {
             Wanted::Keys(keys) | Wanted::Ttls(keys) => {
-                keys.iter_mut().for_each(|key| key.0.put_behind(prefix))
+                keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
             }
-            Wanted::Page(scan) => scan.put_behind(prefix),
+            Wanted::Page(scan) => scan.prepend_prefix(prefix),
         }
     }
 }
 
 impl Prefixed for SnapshotRequest {
-    fn put_behind(&mut self, prefix: &[u8]) {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
             Self::Open { .. } | Self::Close(_) => {}
             Self::Read(_, SnapshotRead::Keys(keys)) => {
-                keys.iter_mut().for_each(|key| key.0.put_behind(prefix))
+                keys.iter_mut().for_each(|key| key.0.prepend_prefix(prefix))
             }
             Self::Read(
                 _,
                 SnapshotRead::Page(scan) | SnapshotRead::PageBack(scan) | SnapshotRead::Count(scan),
-            ) => scan.put_behind(prefix),
+            ) => scan.prepend_prefix(prefix),
         }
     }
 }
 
 impl Prefixed for WatchRequest {
-    fn put_behind(&mut self, prefix: &[u8]) {
-        self.keys.put_behind(prefix);
-        if let Through::Key(key) = &mut self.through {
-            key.put_behind(prefix);
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
+        self.keys.prepend_prefix(prefix);
+        if let LoadedThrough::Key(key) = &mut self.through {
+            key.prepend_prefix(prefix);
         }
     }
 }

@@ -25,7 +25,7 @@ use imbl::{OrdMap, OrdSet};
 use raftmap_storage::types::Index;
 use smallvec::SmallVec;
 
-use super::cached_reply::Kept;
+use super::cached_reply::CachedReply;
 use super::command::RequestId;
 use super::command::{Fingerprint, LogTime, Owner, SessionError, SessionId};
 use super::limits::Limits;
@@ -36,16 +36,16 @@ const EXPIRED_PER_ENTRY: usize = 64;
 
 /// An executed request with its cached reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Executed {
+pub(super) struct ExecutedRequest {
     pub(super) sequence: u64,
     /// The entry that executed it.
     pub(super) at: Index,
-    pub(super) reply: Kept,
+    pub(super) reply: CachedReply,
     /// The request's fingerprint; `None` if the reply was loaded from a snapshot.
     pub(super) fingerprint: Option<Fingerprint>,
 }
 
-impl Executed {
+impl ExecutedRequest {
     /// Whether `asked` is known to differ from the executed request.
     pub(super) fn is_another(&self, asked: Fingerprint) -> bool {
         self.fingerprint.is_some_and(|executed| executed != asked)
@@ -64,7 +64,7 @@ pub(super) struct Session {
     /// Sorted by sequence number, each below `acked_below + window`. Up to a quarter, at the front, are acknowledged: they are no
     /// replicated state, and wait to be dropped together. One reply is stored inline, so a client with one request at a time needs
     /// no extra memory.
-    pub(super) replies: SmallVec<[Executed; 1]>,
+    pub(super) replies: SmallVec<[ExecutedRequest; 1]>,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -79,16 +79,16 @@ pub(super) struct Sessions {
 }
 
 /// The place for the reply to a request that has not been executed.
-pub(super) struct Vacancy<'a> {
+pub(super) struct ReplySlot<'a> {
     session: &'a mut Session,
     /// [`Sessions::replies`].
     replies: &'a mut usize,
 }
 
-impl Vacancy<'_> {
-    pub(super) fn record(self, executed: Executed) {
-        let place = self.session.place(executed.sequence);
-        self.session.replies.insert(place, executed);
+impl ReplySlot<'_> {
+    pub(super) fn record(self, executed: ExecutedRequest) {
+        let position = self.session.place(executed.sequence);
+        self.session.replies.insert(position, executed);
         *self.replies += 1;
     }
 }
@@ -153,12 +153,12 @@ impl Sessions {
         number: RequestId,
         now: LogTime,
         limits: &Limits,
-    ) -> Result<(Option<Executed>, Vacancy<'_>), SessionError> {
+    ) -> Result<(Option<ExecutedRequest>, ReplySlot<'_>), SessionError> {
         let session = live(&mut self.table, number.session, owner, now, limits)?;
         session.last_used = now;
         self.replies -= session.acknowledge(number.acked_below);
         let found = session.look_up(number.sequence, limits.window)?;
-        Ok((found, Vacancy { session, replies: &mut self.replies }))
+        Ok((found, ReplySlot { session, replies: &mut self.replies }))
     }
 
     fn remove(&mut self, id: SessionId) {
@@ -218,7 +218,7 @@ fn live<'a>(
 }
 
 impl Session {
-    pub(super) fn unacknowledged(&self) -> &[Executed] {
+    pub(super) fn unacknowledged(&self) -> &[ExecutedRequest] {
         &self.replies[self.place(self.acked_below)..]
     }
 
@@ -252,7 +252,7 @@ impl Session {
         acknowledged - before
     }
 
-    fn look_up(&self, sequence: u64, window: u32) -> Result<Option<Executed>, SessionError> {
+    fn look_up(&self, sequence: u64, window: u32) -> Result<Option<ExecutedRequest>, SessionError> {
         let acked_below = self.acked_below;
         let Some(distance) = sequence.checked_sub(acked_below) else {
             sometimes!("a write came again after its client had its answer");

@@ -130,15 +130,15 @@ impl SpanBuilder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kv::{Change, SessionId, Verb};
+    use crate::kv::{CommandRef, CommandVerb, SessionId};
 
-    fn write(owner: u8, sequence: u64, verb: Verb) -> WriteRef<'static> {
+    fn write(owner: u8, sequence: u64, verb: CommandVerb) -> WriteRef<'static> {
         let id = RequestId { session: SessionId(7), sequence, acked_below: 1 };
-        let value: &[u8] = if verb == Verb::Delete { b"" } else { b"v" };
+        let value: &[u8] = if verb == CommandVerb::Delete { b"" } else { b"v" };
         WriteRef {
             owner: Owner([owner; 16]),
             id,
-            operation: Operation::Command(Change { verb, key: b"k", value }),
+            operation: Operation::Command(CommandRef { verb, key: b"k", value }),
         }
     }
 
@@ -155,9 +155,9 @@ mod tests {
     #[test]
     fn has_these_bytes_and_no_cut_or_other_count_passes() {
         let writes = [
-            write(1, 2, Verb::Put),
-            write(1, 3, Verb::Delete),
-            write(2, 4, Verb::CompareAndPut { version: 5 }),
+            write(1, 2, CommandVerb::Put),
+            write(1, 3, CommandVerb::Delete),
+            write(2, 4, CommandVerb::CompareAndPut { version: 5 }),
         ];
         let golden = [
             &[9, 1][..],
@@ -183,7 +183,8 @@ mod tests {
         // One condition: "k" exists. One step: add -1 to "n", without a TTL.
         let transaction = b"\x04\x01\x01\x01k\x01\x03\x01n\x01\0";
         let operation = Operation::read(&mut Reader(transaction)).unwrap();
-        let writes = [WriteRef { operation, ..write(1, 2, Verb::Put) }, write(1, 3, Verb::Delete)];
+        let writes =
+            [WriteRef { operation, ..write(1, 2, CommandVerb::Put) }, write(1, 3, CommandVerb::Delete)];
         let golden = [&[9, 1][..], &[1; 16], &[7, 2, 1], transaction, b"\x02\x01k"].concat();
         assert_eq!(built(&writes).bytes(), golden);
         let span = Span::decode(2, &golden).unwrap();
@@ -200,7 +201,7 @@ mod tests {
     #[test]
     fn a_run_ends_at_a_gap_at_another_acknowledgement_at_the_last_number_and_when_it_is_full() {
         let sequences = [1, 2, 4, 4, u64::MAX - 1, u64::MAX, 0].into_iter().chain(10..310);
-        let mut writes: Vec<_> = sequences.map(|sequence| write(1, sequence, Verb::Append)).collect();
+        let mut writes: Vec<_> = sequences.map(|sequence| write(1, sequence, CommandVerb::Append)).collect();
         writes[1].id.acked_below = 2;
         assert_eq!(Span::decode(writes.len(), built(&writes).bytes()).unwrap().writes, writes);
         assert_eq!(built(&writes[..1]).only(), Some((LogTime(9), writes[0])));

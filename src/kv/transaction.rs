@@ -99,7 +99,7 @@ pub enum Step {
         #[serde(with = "octets")]
         value: Bytes,
         /// The TTL in milliseconds of log time; `None`: the key never expires.
-        life_ms: Option<u64>,
+        ttl_ms: Option<u64>,
     },
     /// Append to a value.
     Append {
@@ -124,7 +124,7 @@ pub enum Step {
         /// The increment.
         by: i64,
         /// The TTL in milliseconds of log time, set only if this step creates the key; `None`: no TTL.
-        life_ms: Option<u64>,
+        ttl_ms: Option<u64>,
     },
     /// Store a value under a new key that sorts after all keys previously pushed with this prefix.
     Insert {
@@ -135,7 +135,7 @@ pub enum Step {
         #[serde(with = "octets")]
         value: Bytes,
         /// The TTL in milliseconds of log time; `None`: the key never expires.
-        life_ms: Option<u64>,
+        ttl_ms: Option<u64>,
     },
     /// Remove all keys in a range.
     Clear {
@@ -148,7 +148,7 @@ pub enum Step {
         #[serde(with = "octets")]
         key: Bytes,
         /// The new TTL in milliseconds of log time; `None` removes the TTL.
-        life_ms: Option<u64>,
+        ttl_ms: Option<u64>,
     },
     /// Store a value and keep the key's TTL.
     Replace {
@@ -352,13 +352,13 @@ impl Transaction {
     /// Stores `value` under `key`, replacing any old value and removing any TTL.
     #[must_use]
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Put { key: copy(key), value: copy(value), life_ms: None })
+        self.step(Step::Put { key: copy(key), value: copy(value), ttl_ms: None })
     }
 
     /// Stores `value` under `key`, which expires after `ttl`.
     #[must_use]
     pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.step(Step::Put { key: copy(key), value: copy(value), life_ms: Some(milliseconds(ttl)) })
+        self.step(Step::Put { key: copy(key), value: copy(value), ttl_ms: Some(milliseconds(ttl)) })
     }
 
     /// Stores `value` under `key` and keeps the key's TTL.
@@ -382,38 +382,38 @@ impl Transaction {
     /// Adds to the decimal number that `key` holds; an absent key counts as 0.
     #[must_use]
     pub fn add(self, key: impl AsRef<[u8]>, by: i64) -> Self {
-        self.step(Step::Add { key: copy(key), by, life_ms: None })
+        self.step(Step::Add { key: copy(key), by, ttl_ms: None })
     }
 
     /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`; later additions do not extend the TTL.
     #[must_use]
     pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
-        self.step(Step::Add { key: copy(key), by, life_ms: Some(milliseconds(ttl)) })
+        self.step(Step::Add { key: copy(key), by, ttl_ms: Some(milliseconds(ttl)) })
     }
 
     /// Stores `value` under a new key that sorts after all keys previously pushed with this prefix: `prefix`, then 19
     /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`pushed_keys`](Self::pushed_keys).
     #[must_use]
     pub fn push(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: None })
+        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), ttl_ms: None })
     }
 
     /// As [`push`](Self::push), but the new key expires after `ttl`.
     #[must_use]
     pub fn push_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), life_ms: Some(milliseconds(ttl)) })
+        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), ttl_ms: Some(milliseconds(ttl)) })
     }
 
     /// Sets `key`, if it exists, to expire `ttl` from now. Its value and version are unchanged.
     #[must_use]
     pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.step(Step::Touch { key: copy(key), life_ms: Some(milliseconds(ttl)) })
+        self.step(Step::Touch { key: copy(key), ttl_ms: Some(milliseconds(ttl)) })
     }
 
     /// Removes the TTL of `key`, if the key exists. Its value and version are unchanged.
     #[must_use]
     pub fn keep(self, key: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Touch { key: copy(key), life_ms: None })
+        self.step(Step::Touch { key: copy(key), ttl_ms: None })
     }
 
     /// Removes all keys in a range, which may hold at most 1,024.

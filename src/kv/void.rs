@@ -10,7 +10,7 @@ use raftmap_storage::types::Position;
 use super::command::{Outcome, Proposal, Request};
 use super::machine::StateMachine;
 use super::operation::Operation;
-use super::store::pairs::Pairs;
+use super::store::pairs::PairStore;
 use super::transaction::{Condition, Step, Transaction};
 
 /// No key ever has this version.
@@ -55,7 +55,7 @@ impl StateMachine {
         request.id().filter(|(_, id)| self.sessions.has_executed(*id))?;
         let next = Position { index: self.applied.index.next(), term: self.applied.term };
         // The session alone answers it.
-        let mut sessions = Self { pairs: Pairs::default(), ..self.clone() };
+        let mut sessions = Self { pairs: PairStore::default(), ..self.clone() };
         sessions.apply(next, Proposal { at: self.log_time, request: request.clone() }).ok()
     }
 }

@@ -5,116 +5,116 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use super::control::Watch;
+use super::control::AttemptControl;
 use super::error::Error;
-use super::input::Part;
-use super::layout::{Place, sync_folder};
-use super::merge::{Merge, Source};
+use super::input::InputSplit;
+use super::layout::{JobPaths, sync_folder};
+use super::merge::{ListOpener, Merge};
 use super::program::Program;
-use super::record::{Kind, TaskId};
-use super::sorted::Reader;
+use super::record::{TaskId, TaskKind};
+use super::sorted::SortedListReader;
 use super::sorter::Sorter;
 use super::{commands, library};
 
-pub(super) struct Attempt {
+pub(super) struct TaskAttempt {
     pub(super) task: TaskId,
     /// The version of the task's key when it was claimed, which is unique to this attempt.
     pub(super) number: u64,
     /// The input of every map task and, once all are done, the committed attempt of each.
-    pub(super) parts: Arc<Vec<Part>>,
+    pub(super) parts: Arc<Vec<InputSplit>>,
     pub(super) maps: Arc<Vec<u64>>,
     pub(super) program: Program,
-    pub(super) place: Place,
+    pub(super) paths: JobPaths,
     pub(super) reducers: u32,
-    pub(super) room: Room,
-    pub(super) watch: Arc<Watch>,
+    pub(super) limits: AttemptLimits,
+    pub(super) control: Arc<AttemptControl>,
 }
 
 /// The resource limits of one attempt.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Room {
+pub(super) struct AttemptLimits {
     pub(super) memory: usize,
     pub(super) open_files: usize,
 }
 
 /// Why an attempt did not succeed.
 #[derive(Debug)]
-pub(super) enum Trouble {
+pub(super) enum AttemptFailure {
     /// The program failed, with this error output.
     Program(String),
     /// A local error: this machine cannot run the task.
-    Here(Error),
+    Local(Error),
     /// The attempt was told to stop.
     Stopped,
 }
 
-impl From<Error> for Trouble {
+impl From<Error> for AttemptFailure {
     fn from(error: Error) -> Self {
-        Self::Here(error)
+        Self::Local(error)
     }
 }
 
-impl Attempt {
+impl TaskAttempt {
     /// Runs the task. On success its files are durable; otherwise they are removed.
-    pub(super) fn run(&self) -> Result<(), Trouble> {
+    pub(super) fn run(&self) -> Result<(), AttemptFailure> {
         let result = catch_unwind(AssertUnwindSafe(|| self.work()));
-        let result = result.unwrap_or_else(|panic| Err(Trouble::Program(panic_message(&*panic))));
-        let result = if self.watch.is_stopped() { Err(Trouble::Stopped) } else { result };
+        let result = result.unwrap_or_else(|panic| Err(AttemptFailure::Program(panic_message(&*panic))));
+        let result = if self.control.is_stopped() { Err(AttemptFailure::Stopped) } else { result };
         if result.is_err() {
-            self.place.discard(self.number);
+            self.paths.discard(self.number);
         }
         result
     }
 
-    fn work(&self) -> Result<(), Trouble> {
+    fn work(&self) -> Result<(), AttemptFailure> {
         match self.task.kind {
-            Kind::Map => self.map(self.task.number)?,
-            Kind::Reduce => self.reduce()?,
+            TaskKind::Map => self.map(self.task.number)?,
+            TaskKind::Reduce => self.reduce()?,
         }
-        Ok(sync_folder(&self.place.work)?)
+        Ok(sync_folder(&self.paths.work)?)
     }
 
-    fn map(&self, map: u32) -> Result<(), Trouble> {
+    fn map(&self, map: u32) -> Result<(), AttemptFailure> {
         let scratch = |number| self.scratch(number);
-        let mut sorter = Sorter::new(self.reducers, self.room.memory, &scratch, &self.watch);
+        let mut sorter = Sorter::new(self.reducers, self.limits.memory, &scratch, &self.control);
         let part = self.parts.get(map as usize);
         let part = part.ok_or_else(|| Error::Damaged(format!("the job has no file for map {map}")))?;
-        let lines = part.open(&self.place.dir).map_err(|error| match error {
+        let lines = part.open(&self.paths.dir).map_err(|error| match error {
             // The input file has changed. Other workers see that too, unless this machine has a different copy.
-            Error::Refused(words) => {
-                Trouble::Program(format!("{words}. Put it back, or, {}", self.place.anew()))
+            Error::Refused(message) => {
+                AttemptFailure::Program(format!("{message}. Put it back, or, {}", self.paths.anew()))
             }
             error => error.into(),
         })?;
         if let Some(lines) = lines {
             match &self.program {
                 Program::Commands { map, .. } => {
-                    commands::map(map, part, lines, &self.place.dir, &self.watch, &mut sorter)?;
+                    commands::map(map, part, lines, &self.paths.dir, &self.control, &mut sorter)?;
                 }
                 Program::Library(program) => {
-                    library::map(&**program, &part.name, lines, &self.watch, &mut sorter)?
+                    library::map(&**program, &part.name, lines, &self.control, &mut sorter)?
                 }
             }
         }
-        let path_of = |reduce| self.place.part_of(map, reduce, self.number);
-        Ok(sorter.finish(self.room.open_files, path_of)?)
+        let path_of = |reduce| self.paths.part_of(map, reduce, self.number);
+        Ok(sorter.finish(self.limits.open_files, path_of)?)
     }
 
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
-    fn reduce(&self) -> Result<(), Trouble> {
+    fn reduce(&self) -> Result<(), AttemptFailure> {
         let reduced = self.reduce_once();
-        let Err(Trouble::Here(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced else {
+        let Err(AttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced else {
             return reduced;
         };
         let lost: Vec<u32> = self.all_maps().filter(|map| !self.is_whole(*map)).collect();
         // A missing work directory means that the job is over.
-        if lost.is_empty() || !self.place.work.exists() {
+        if lost.is_empty() || !self.paths.work.exists() {
             return reduced;
         }
         for map in lost {
             tracing::warn!(map, "map output is lost or damaged: running the map task again");
             self.map(map)?;
-            self.place.settle(TaskId { kind: Kind::Map, number: map }, self.number, self.reducers)?;
+            self.paths.settle(TaskId { kind: TaskKind::Map, number: map }, self.number, self.reducers)?;
         }
         self.reduce_once()
     }
@@ -124,11 +124,11 @@ impl Attempt {
     }
 
     /// The output of a map task for this reduce task.
-    fn part(&self, map: u32) -> Source<'_> {
+    fn part(&self, map: u32) -> ListOpener<'_> {
         let attempt = self.maps.get(map as usize).copied().unwrap_or_default();
         Box::new(move || {
-            let (file, path) = self.place.open_part(map, self.task.number, attempt)?;
-            Reader::open(file, path, 0)
+            let (file, path) = self.paths.open_part(map, self.task.number, attempt)?;
+            SortedListReader::open(file, path, 0)
         })
     }
 
@@ -143,15 +143,15 @@ impl Attempt {
 
     fn merge(&self, maps: std::ops::Range<u32>) -> Result<Merge<'_>, Error> {
         let parts = maps.map(|map| self.part(map));
-        Merge::new(&self.watch, parts, self.room.open_files, |number| self.scratch(number))
+        Merge::new(&self.control, parts, self.limits.open_files, |number| self.scratch(number))
     }
 
-    fn reduce_once(&self) -> Result<(), Trouble> {
+    fn reduce_once(&self) -> Result<(), AttemptFailure> {
         let merge = self.merge(self.all_maps())?;
-        let path = self.place.result_of(self.task.number, self.number);
+        let path = self.paths.result_of(self.task.number, self.number);
         match &self.program {
             Program::Commands { reduce, .. } => {
-                commands::reduce(reduce, merge, &path, &self.place.dir, &self.watch)
+                commands::reduce(reduce, merge, &path, &self.paths.dir, &self.control)
             }
             Program::Library(program) => library::reduce(&**program, merge, &path),
         }
@@ -160,13 +160,13 @@ impl Attempt {
     /// The path of a spill file. Like every file of an attempt, its name contains the attempt number.
     fn scratch(&self, number: usize) -> PathBuf {
         let kind = self.task.kind.name();
-        self.place.work.join(format!("{kind}-{}.{}.{number}", self.task.number, self.number))
+        self.paths.work.join(format!("{kind}-{}.{}.{number}", self.task.number, self.number))
     }
 }
 
 /// The message of a panic.
 fn panic_message(panic: &(dyn std::any::Any + Send)) -> String {
-    let words = panic.downcast_ref::<String>().map(String::as_str);
-    let words = words.or_else(|| panic.downcast_ref::<&str>().copied());
-    format!("it panicked: {}", words.unwrap_or("no message"))
+    let message = panic.downcast_ref::<String>().map(String::as_str);
+    let message = message.or_else(|| panic.downcast_ref::<&str>().copied());
+    format!("it panicked: {}", message.unwrap_or("no message"))
 }

@@ -11,50 +11,50 @@ use memchr::memchr;
 use rustix::event::{PollFd, PollFlags, poll};
 use rustix::io::{ioctl_fionbio, retry_on_intr};
 
-use super::attempt::Trouble;
-use super::control::Watch;
+use super::attempt::AttemptFailure;
+use super::control::AttemptControl;
 use super::error::Error;
-use super::input::{Lines, Part};
+use super::input::{InputSplit, SplitReader};
 use super::merge::Merge;
-use super::sorted::{PAIR_MAX, Pair};
+use super::sorted::{PAIR_BYTES_MAX, Pair};
 use super::sorter::Sorter;
 
 /// The I/O buffer size.
-const BUFFER: usize = 256 * 1024;
+const BUFFER_BYTES: usize = 256 * 1024;
 /// Bytes kept from the end of a command's standard error, for the failure message.
-const STDERR_MAX: usize = 2_000;
+const STDERR_BYTES_MAX: usize = 2_000;
 /// The capacity of a pipe, so that one read drains it.
-const PIPE: usize = 64 * 1024;
+const PIPE_BYTES: usize = 64 * 1024;
 
 /// Runs the map command over the lines of a part, and sorts what it prints.
 pub(super) fn map(
     command: &str,
-    part: &Part,
-    mut lines: Lines,
+    part: &InputSplit,
+    mut lines: SplitReader,
     dir: &Path,
-    watch: &Watch,
+    control: &AttemptControl,
     sorter: &mut Sorter<'_>,
-) -> Result<(), Trouble> {
+) -> Result<(), AttemptFailure> {
     let mut shell = shell(command, dir);
     let (number, count) = part.number;
     shell.env("RAFTMAP_FILE", &part.name).env("RAFTMAP_PART", number.to_string());
     shell.env("RAFTMAP_PARTS", count.to_string());
     let feed = |mut stdin: Stdin<'_>| {
-        let mut file = BufReader::with_capacity(BUFFER, &mut lines.file);
+        let mut file = BufReader::with_capacity(BUFFER_BYTES, &mut lines.file);
         while file.get_ref().limit() > 0 || !file.buffer().is_empty() {
-            let copied = match io::copy(&mut (&mut file).take(BUFFER as u64), &mut stdin) {
+            let copied = match io::copy(&mut (&mut file).take(BUFFER_BYTES as u64), &mut stdin) {
                 Ok(0) => return Err(Error::file("read", &lines.path)(io::ErrorKind::UnexpectedEof.into())),
                 Ok(copied) => copied,
                 // The command need not read all of its input.
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
                 Err(error) => return Err(Error::file("read", &lines.path)(error)),
             };
-            watch.moves(copied);
+            control.moves(copied);
         }
         Ok(())
     };
-    run(shell, watch, feed, |stdout| {
-        each_line(stdout, watch, |line| {
+    run(shell, control, feed, |stdout| {
+        each_line(stdout, control, |line| {
             let (key, rest) = line.split_at(memchr(b'\t', line).unwrap_or(line.len()));
             sorter.add(Pair { key, rest })
         })
@@ -67,10 +67,11 @@ pub(super) fn reduce(
     mut merge: Merge<'_>,
     path: &Path,
     dir: &Path,
-    watch: &Watch,
-) -> Result<(), Trouble> {
+    control: &AttemptControl,
+) -> Result<(), AttemptFailure> {
     let feed = |stdin: Stdin<'_>| {
-        let (mut stdin, mut lines) = (BufWriter::with_capacity(BUFFER, Counted(stdin, watch)), Vec::new());
+        let (mut stdin, mut lines) =
+            (BufWriter::with_capacity(BUFFER_BYTES, ProgressWriter(stdin, control)), Vec::new());
         while let Some((pair, times)) = merge.next()? {
             lines.clear();
             for bytes in [pair.key, pair.rest, b"\n"] {
@@ -84,10 +85,10 @@ pub(super) fn reduce(
         let _broken = stdin.flush();
         Ok(())
     };
-    run(shell(command, dir), watch, feed, |stdout| {
+    run(shell(command, dir), control, feed, |stdout| {
         let file = File::create(path).map_err(Error::file("write", path))?;
-        let mut stdout = BufReader::with_capacity(BUFFER, stdout);
-        io::copy(&mut stdout, &mut Counted(&file, watch)).map_err(Error::file("write", path))?;
+        let mut stdout = BufReader::with_capacity(BUFFER_BYTES, stdout);
+        io::copy(&mut stdout, &mut ProgressWriter(&file, control)).map_err(Error::file("write", path))?;
         Ok(file.sync_all().map_err(Error::file("write", path))?)
     })
 }
@@ -95,7 +96,7 @@ pub(super) fn reduce(
 /// Writes `line` `times` times, in batches.
 fn repeat(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
     let length = line.len();
-    let at_once = times.min((BUFFER / length) as u64).max(1);
+    let at_once = times.min((BUFFER_BYTES / length) as u64).max(1);
     for _ in 1..at_once {
         line.extend_from_within(..length);
     }
@@ -108,9 +109,9 @@ fn repeat(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Resul
 }
 
 /// A writer that reports the written bytes as progress.
-struct Counted<'a, W>(W, &'a Watch);
+struct ProgressWriter<'a, W>(W, &'a AttemptControl);
 
-impl<W: Write> Write for Counted<'_, W> {
+impl<W: Write> Write for ProgressWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.0.write(bytes)?;
         self.1.moves(written as u64);
@@ -161,35 +162,35 @@ fn shell(command: &str, dir: &Path) -> Command {
 /// keep running, and are waited for only while they hold its standard output.
 fn run(
     mut shell: Command,
-    watch: &Watch,
+    control: &AttemptControl,
     feed: impl FnOnce(Stdin<'_>) -> Result<(), Error> + Send,
-    read: impl FnOnce(ChildStdout) -> Result<(), Trouble>,
-) -> Result<(), Trouble> {
+    read: impl FnOnce(ChildStdout) -> Result<(), AttemptFailure>,
+) -> Result<(), AttemptFailure> {
     let (ended, end) = io::pipe().map_err(Error::file("run", Path::new("sh")))?;
     let mut child = shell.spawn().map_err(Error::file("run", Path::new("sh")))?;
-    watch.begun(&child);
+    control.begun(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
-        return Err(Trouble::Program("it has no pipes".into()));
+        return Err(AttemptFailure::Program("it has no pipes".into()));
     };
     ioctl_fionbio(&stdin, true).map_err(|error| Error::file("run", Path::new("sh"))(error.into()))?;
     thread::scope(|scope| {
         let fed = scope.spawn(|| feed(Stdin { pipe: stdin, ended: &ended }));
-        let said = scope.spawn(|| stderr_tail(stderr, &ended));
+        let stderr_output = scope.spawn(|| stderr_tail(stderr, &ended));
         let read = read(stdout);
         if read.is_err() {
-            watch.kill();
+            control.kill();
         }
-        let status = watch.wait(&mut child).map_err(Error::file("wait for", Path::new("sh")));
+        let status = control.wait(&mut child).map_err(Error::file("wait for", Path::new("sh")));
         drop(end);
         let fed = fed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
-        let said = said.join().unwrap_or_default();
+        let stderr_output = stderr_output.join().unwrap_or_default();
         // Check the feeder first: the result of a command that got partial input is meaningless.
         fed?;
         read?;
         match status? {
             status if status.success() => Ok(()),
-            status => Err(Trouble::Program(format!("{said}{}", end_of(status)))),
+            status => Err(AttemptFailure::Program(format!("{stderr_output}{}", end_of(status)))),
         }
     })
 }
@@ -200,34 +201,34 @@ fn end_of(status: ExitStatus) -> String {
 
 /// Collects the tail of a command's standard error, from a line start on, until the command has `ended`.
 fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
-    let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE], true);
+    let (mut kept, mut buffer, mut goes_on) = (Vec::new(), vec![0; PIPE_BYTES], true);
     while goes_on {
         let mut ready = [PollFd::new(&stderr, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
         let polled = retry_on_intr(|| poll(&mut ready, None));
-        let [said, over] = ready.map(|pipe| !pipe.revents().is_empty());
-        let read = if said { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
+        let [stderr_output, over] = ready.map(|pipe| !pipe.revents().is_empty());
+        let read = if stderr_output { stderr.read(&mut buffer).unwrap_or(0) } else { 0 };
         goes_on = polled.is_ok() && read > 0 && !over;
         kept.extend_from_slice(&buffer[..read]);
-        if kept.len() > STDERR_MAX {
-            kept.drain(..kept.len() - STDERR_MAX);
+        if kept.len() > STDERR_BYTES_MAX {
+            kept.drain(..kept.len() - STDERR_BYTES_MAX);
             let line = memchr(b'\n', &kept).map_or(0, |end| end + 1);
             kept.drain(..line);
         }
     }
-    let mut words = String::from_utf8_lossy(&kept).into_owned();
-    if !words.is_empty() && !words.ends_with('\n') {
-        words.push('\n');
+    let mut message = String::from_utf8_lossy(&kept).into_owned();
+    if !message.is_empty() && !message.ends_with('\n') {
+        message.push('\n');
     }
-    words
+    message
 }
 
 /// Calls `take` for each line, without its newline.
 fn each_line(
     stdout: ChildStdout,
-    watch: &Watch,
-    mut take: impl FnMut(&[u8]) -> Result<(), Trouble>,
-) -> Result<(), Trouble> {
-    let mut stdout = BufReader::with_capacity(BUFFER, stdout);
+    control: &AttemptControl,
+    mut take: impl FnMut(&[u8]) -> Result<(), AttemptFailure>,
+) -> Result<(), AttemptFailure> {
+    let mut stdout = BufReader::with_capacity(BUFFER_BYTES, stdout);
     // The partial line at the end of the previous buffer.
     let mut begun = Vec::new();
     loop {
@@ -247,11 +248,13 @@ fn each_line(
             left = &left[end + 1..];
         }
         begun.extend_from_slice(left);
-        if begun.len() > PAIR_MAX {
-            return Err(Trouble::Program(format!("it printed a line of more than {PAIR_MAX} bytes")));
+        if begun.len() > PAIR_BYTES_MAX {
+            return Err(AttemptFailure::Program(format!(
+                "it printed a line of more than {PAIR_BYTES_MAX} bytes"
+            )));
         }
         stdout.consume(length);
-        watch.moves(length as u64);
+        control.moves(length as u64);
     }
 }
 
@@ -260,29 +263,32 @@ mod tests {
     use super::*;
 
     /// Reduces nothing in `dir` with this command.
-    fn reduce_nothing(command: &str, dir: &Path, watch: &Watch) -> Result<(), Trouble> {
-        let merge = Merge::new(watch, [], 2, |_| unreachable!()).unwrap();
-        reduce(command, merge, &dir.join("result"), dir, watch)
+    fn reduce_nothing(command: &str, dir: &Path, control: &AttemptControl) -> Result<(), AttemptFailure> {
+        let merge = Merge::new(control, [], 2, |_| unreachable!()).unwrap();
+        reduce(command, merge, &dir.join("result"), dir, control)
     }
 
     #[test]
     fn what_a_reduce_command_prints_is_a_sign_of_life() {
-        let (dir, watch) = (tempfile::tempdir().unwrap(), Watch::default());
-        reduce_nothing("echo 1 2 3 4 5", dir.path(), &watch).unwrap();
-        assert!(watch.moved() >= 10, "{}", watch.moved());
+        let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
+        reduce_nothing("echo 1 2 3 4 5", dir.path(), &control).unwrap();
+        assert!(control.moved() >= 10, "{}", control.moved());
     }
 
     #[test]
     fn a_leftover_process_that_holds_the_input_is_not_waited_for() {
-        let (dir, watch) = (tempfile::tempdir().unwrap(), Watch::default());
+        let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("exec 3<&0; {{ {daemon}; }} <&3 > /dev/null 2>&1 &");
         let feed = |mut stdin: Stdin<'_>| {
-            assert_eq!(stdin.write_all(&vec![0; 4 * PIPE]).unwrap_err().kind(), io::ErrorKind::BrokenPipe);
+            assert_eq!(
+                stdin.write_all(&vec![0; 4 * PIPE_BYTES]).unwrap_err().kind(),
+                io::ErrorKind::BrokenPipe
+            );
             Ok(())
         };
-        run(shell(&command, dir.path()), &watch, feed, |stdout| each_line(stdout, &watch, |_| Ok(())))
+        run(shell(&command, dir.path()), &control, feed, |stdout| each_line(stdout, &control, |_| Ok(())))
             .unwrap();
         std::fs::write(dir.path().join("go"), "").unwrap();
         assert!(!dir.path().join("alone").exists());
@@ -290,15 +296,16 @@ mod tests {
 
     #[test]
     fn what_a_command_leaves_running_is_not_waited_for() {
-        let (dir, watch) = (tempfile::tempdir().unwrap(), Watch::default());
+        let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("{{ {daemon}; }} > /dev/null & echo its last words >&2; exit 3");
-        let Err(Trouble::Program(said)) = reduce_nothing(&command, dir.path(), &watch) else {
+        let Err(AttemptFailure::Program(stderr_output)) = reduce_nothing(&command, dir.path(), &control)
+        else {
             panic!("it fails")
         };
         std::fs::write(dir.path().join("go"), "").unwrap();
-        assert!(said.starts_with("its last words\n"), "{said}");
+        assert!(stderr_output.starts_with("its last words\n"), "{stderr_output}");
         assert!(!dir.path().join("alone").exists());
     }
 }

@@ -8,15 +8,15 @@ use std::sync::{Mutex, PoisonError};
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, kill_process_group, waitid};
 
 #[derive(Debug, Default)]
-pub(super) struct Watch {
+pub(super) struct AttemptControl {
     stopped: AtomicBool,
     /// A progress counter: the program's input and output bytes, and the pairs read for it.
-    moved: AtomicU64,
+    progress: AtomicU64,
     /// The process group of the command. Set only until the command is reaped, so that the id cannot have been reused.
     group: Mutex<Option<Pid>>,
 }
 
-impl Watch {
+impl AttemptControl {
     /// Stops the attempt: a command immediately, a Rust program when it returns.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
@@ -28,11 +28,11 @@ impl Watch {
     }
 
     pub(super) fn moved(&self) -> u64 {
-        self.moved.load(Ordering::Relaxed)
+        self.progress.load(Ordering::Relaxed)
     }
 
     pub(super) fn moves(&self, some: u64) {
-        self.moved.fetch_add(some, Ordering::Relaxed);
+        self.progress.fetch_add(some, Ordering::Relaxed);
     }
 
     /// Registers the attempt's command, which runs in its own process group.

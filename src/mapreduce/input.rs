@@ -17,7 +17,7 @@ const HEAD_BYTES: u64 = 64 * 1024;
 /// An input file: its name, its size, and whether it stays whole although it exceeds the split size. Workers of version 0.2.0,
 /// which would split it, cannot parse an entry with that third field.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Input(
+pub(super) struct InputFile(
     pub(super) String,
     pub(super) u64,
     #[serde(default, skip_serializing_if = "std::ops::Not::not")] pub(super) bool,
@@ -25,7 +25,7 @@ pub(super) struct Input(
 
 /// What one map task reads.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Part {
+pub(super) struct InputSplit {
     /// The file name as given in the job.
     pub(super) name: String,
     /// The size of the whole file.
@@ -37,14 +37,14 @@ pub(super) struct Part {
 }
 
 /// Shows the file name and, for a split file, the part's offset.
-impl std::fmt::Display for Part {
+impl std::fmt::Display for InputSplit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.name)?;
         if self.to - self.from < self.size { write!(f, " from byte {}", self.from) } else { Ok(()) }
     }
 }
 
-impl Input {
+impl InputFile {
     /// The number of parts. An empty file has one.
     pub(super) fn parts(&self, split: u64) -> u64 {
         let Self(_, size, is_whole) = self;
@@ -53,10 +53,10 @@ impl Input {
 }
 
 /// All parts of all files, in order: one for each map task.
-pub(super) fn parts(files: &[Input], split: u64) -> impl Iterator<Item = Part> {
-    files.iter().flat_map(move |file @ Input(name, size, _)| {
+pub(super) fn parts(files: &[InputFile], split: u64) -> impl Iterator<Item = InputSplit> {
+    files.iter().flat_map(move |file @ InputFile(name, size, _)| {
         let count = file.parts(split);
-        (1..=count).map(move |part| Part {
+        (1..=count).map(move |part| InputSplit {
             name: name.clone(),
             size: *size,
             number: (part, count),
@@ -67,7 +67,7 @@ pub(super) fn parts(files: &[Input], split: u64) -> impl Iterator<Item = Part> {
 }
 
 /// Checks that each input file is readable, and records its size and whether it stays whole.
-pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<Input>, Error> {
+pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<InputFile>, Error> {
     let input = |name: &String| {
         let path = dir.join(name);
         let refuse = |error| Error::Refused(format!("cannot read {}: {error}", path.display()));
@@ -80,19 +80,19 @@ pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<Input
         if metadata.len() > split {
             file.take(HEAD_BYTES).read_to_end(&mut head).map_err(refuse)?;
         }
-        Ok(Input(name.clone(), metadata.len(), head.contains(&0)))
+        Ok(InputFile(name.clone(), metadata.len(), head.contains(&0)))
     };
     names.iter().map(input).collect()
 }
 
-pub(super) struct Lines {
+pub(super) struct SplitReader {
     pub(super) path: PathBuf,
     pub(super) file: io::Take<File>,
 }
 
-impl Part {
+impl InputSplit {
     /// Opens the part. `None` if no line starts in it, so that there is nothing to do.
-    pub(super) fn open(&self, dir: &Path) -> Result<Option<Lines>, Error> {
+    pub(super) fn open(&self, dir: &Path) -> Result<Option<SplitReader>, Error> {
         let path = dir.join(&self.name);
         let mut file = File::open(&path).map_err(Error::file("read", &path))?;
         let size = file.metadata().map_err(Error::file("read", &path))?.len();
@@ -112,7 +112,7 @@ impl Part {
         if from == to && self.from > 0 {
             return Ok(None);
         }
-        Ok(Some(Lines { path, file: file.take(to - from) }))
+        Ok(Some(SplitReader { path, file: file.take(to - from) }))
     }
 }
 
@@ -135,7 +135,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), content).unwrap();
         let files = look(dir.path(), &["file".into()], split).unwrap();
-        let read = |part: Part| {
+        let read = |part: InputSplit| {
             let lines = part.open(dir.path()).unwrap()?;
             Some(io::read_to_string(lines.file).unwrap())
         };
@@ -162,10 +162,10 @@ mod tests {
 
     #[test]
     fn only_a_file_that_stays_whole_has_a_third_field() {
-        let files = [Input("a".into(), 7, false), Input("b".into(), 8, true)];
+        let files = [InputFile("a".into(), 7, false), InputFile("b".into(), 8, true)];
         let json = r#"[["a",7],["b",8,true]]"#;
         assert_eq!(serde_json::to_string(&files).unwrap(), json);
-        assert_eq!(serde_json::from_str::<Vec<Input>>(json).unwrap(), files);
+        assert_eq!(serde_json::from_str::<Vec<InputFile>>(json).unwrap(), files);
     }
 
     #[test]

@@ -9,13 +9,13 @@ use super::error::Error;
 use super::input::look;
 use super::layout::in_the_way;
 use super::program::Program;
-use super::record::{Record, Words};
+use super::record::{JobParameters, JobRecord};
 use super::sorter::REDUCERS_MAX;
 
 /// Byte limit of a job's name, which is part of its keys.
-const NAME_MAX: usize = 200;
+const NAME_BYTES_MAX: usize = 200;
 /// With a shorter task timeout, a worker that merely waits for CPU time on a busy machine would lose its tasks.
-const TIMEOUT_MIN: Duration = Duration::from_millis(500);
+const TASK_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// A job: its input files, its output folder, and how the work is split.
 ///
@@ -58,9 +58,9 @@ impl Job {
     /// # Errors
     /// The first problem found.
     pub fn check(&self) -> Result<(), Error> {
-        let words = self.words(&Program::commands("", ""))?;
-        look(Path::new(&words.dir), &self.names()?, self.split)?;
-        self.check_out(Path::new(&words.out))
+        let parameters = self.words(&Program::commands("", ""))?;
+        look(Path::new(&parameters.dir), &self.names()?, self.split)?;
+        self.check_out(Path::new(&parameters.out))
     }
 
     pub(super) fn check_out(&self, out: &Path) -> Result<(), Error> {
@@ -83,24 +83,24 @@ impl Job {
     }
 
     /// Whether the total size of the input files has changed since the job was created.
-    pub(super) fn has_changed(&self, record: &Record) -> bool {
+    pub(super) fn has_changed(&self, record: &JobRecord) -> bool {
         let size = |file: &Path| {
-            fs::metadata(Path::new(&record.words.dir).join(file)).ok().map(|metadata| metadata.len())
+            fs::metadata(Path::new(&record.parameters.dir).join(file)).ok().map(|metadata| metadata.len())
         };
         let bytes: Option<u64> = self.inputs().map(size).sum();
         bytes.is_some_and(|bytes| bytes != record.bytes)
     }
 
-    pub(super) fn words(&self, program: &Program) -> Result<Words, Error> {
-        let refuse = |words: String| Err(Error::Refused(words));
+    pub(super) fn words(&self, program: &Program) -> Result<JobParameters, Error> {
+        let refuse = |parameters: String| Err(Error::Refused(parameters));
         let odd = |character: char| character == '/' || character.is_control();
         if self.name.is_empty() {
             let out = self.out.display();
             return refuse(format!("the folder `{out}` gives the job no name: add --job NAME"));
         }
-        if self.name.len() > NAME_MAX || self.name.contains(odd) {
+        if self.name.len() > NAME_BYTES_MAX || self.name.contains(odd) {
             return refuse(format!(
-                "`{}` is not a valid job name: use 1 to {NAME_MAX} bytes without `/`",
+                "`{}` is not a valid job name: use 1 to {NAME_BYTES_MAX} bytes without `/`",
                 self.name.escape_debug()
             ));
         }
@@ -110,8 +110,8 @@ impl Job {
         if self.split == 0 {
             return refuse("a split of 0 bytes: at least 1 is needed".into());
         }
-        if self.patience < TIMEOUT_MIN {
-            return refuse(format!("task timeout {:?} is below {TIMEOUT_MIN:?}", self.patience));
+        if self.patience < TASK_TIMEOUT_MIN {
+            return refuse(format!("task timeout {:?} is below {TASK_TIMEOUT_MIN:?}", self.patience));
         }
         let (map, reduce) = program.words();
         let dir = std::env::current_dir().map_err(Error::file("use", Path::new(".")))?;
@@ -123,7 +123,7 @@ impl Job {
         for name in &files {
             names.update(name.as_bytes()).update(&[0]);
         }
-        Ok(Words {
+        Ok(JobParameters {
             map,
             reduce,
             reducers: self.reducers,

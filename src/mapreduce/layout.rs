@@ -16,7 +16,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use super::error::Error;
-use super::record::{Kind, Record, TaskId, job_key};
+use super::record::{JobRecord, TaskId, TaskKind, job_key};
 
 /// The subfolder of the output folder that holds everything except the results.
 pub const FOLDER: &str = ".raftmap";
@@ -24,7 +24,7 @@ pub const FOLDER: &str = ".raftmap";
 pub const NODE: &str = "node";
 
 #[derive(Clone, Debug)]
-pub(super) struct Place {
+pub(super) struct JobPaths {
     /// The job's name.
     name: String,
     /// The working directory of commands, and the base of relative paths.
@@ -34,11 +34,11 @@ pub(super) struct Place {
     pub(super) work: PathBuf,
 }
 
-impl Place {
-    pub(super) fn of(name: &str, job: &Record) -> Self {
-        let out = PathBuf::from(&job.words.out);
+impl JobPaths {
+    pub(super) fn of(name: &str, job: &JobRecord) -> Self {
+        let out = PathBuf::from(&job.parameters.out);
         let work = out.join(FOLDER).join(format!("{}-{name}", job.run));
-        Self { name: name.into(), dir: PathBuf::from(&job.words.dir), work, out }
+        Self { name: name.into(), dir: PathBuf::from(&job.parameters.dir), work, out }
     }
 
     /// Instructions for restarting the job from scratch.
@@ -92,10 +92,10 @@ impl Place {
     /// Renames the files of a committed attempt to their final names. Idempotent.
     pub(super) fn settle(&self, task: TaskId, attempt: u64, reducers: u32) -> Result<(), Error> {
         match task.kind {
-            Kind::Map => (0..reducers).try_for_each(|reduce| {
+            TaskKind::Map => (0..reducers).try_for_each(|reduce| {
                 rename(&self.part_of(task.number, reduce, attempt), &self.part(task.number, reduce))
             }),
-            Kind::Reduce => rename(&self.result_of(task.number, attempt), &self.result(task.number)),
+            TaskKind::Reduce => rename(&self.result_of(task.number, attempt), &self.result(task.number)),
         }
     }
 
@@ -161,11 +161,11 @@ pub(super) fn in_the_way(out: &Path, name: &str) -> Result<Option<String>, Error
 }
 
 /// Removes the folders of processes that lost the race to create this job.
-pub(super) fn clear_others(name: &str, place: &Place) {
-    let folder = place.out.join(FOLDER);
+pub(super) fn clear_others(name: &str, paths: &JobPaths) {
+    let folder = paths.out.join(FOLDER);
     for entry in entries(&folder).unwrap_or_default() {
         let path = folder.join(&entry);
-        if job_of(&entry) == Some(name) && path != place.work {
+        if job_of(&entry) == Some(name) && path != paths.work {
             let _left = fs::remove_dir_all(path);
         }
     }
@@ -191,48 +191,48 @@ fn entries(folder: &Path) -> Result<Vec<String>, Error> {
 mod tests {
     use super::*;
 
-    fn place(dir: &Path) -> Place {
-        let place = Place {
+    fn place(dir: &Path) -> JobPaths {
+        let paths = JobPaths {
             name: "job".into(),
             dir: dir.into(),
             out: dir.join("out"),
             work: dir.join("out").join(FOLDER).join("ab-job"),
         };
-        place.make().unwrap();
-        place
+        paths.make().unwrap();
+        paths
     }
 
     #[test]
     fn what_was_decided_and_not_renamed_is_found_and_renamed_by_anybody() {
         let dir = tempfile::tempdir().unwrap();
-        let place = place(dir.path());
-        let map = TaskId { kind: Kind::Map, number: 3 };
+        let paths = place(dir.path());
+        let map = TaskId { kind: TaskKind::Map, number: 3 };
         for reduce in 0..2 {
-            fs::write(place.part_of(3, reduce, 17), "counts").unwrap();
-            fs::write(place.part_of(3, reduce, 18), "does not").unwrap();
+            fs::write(paths.part_of(3, reduce, 17), "counts").unwrap();
+            fs::write(paths.part_of(3, reduce, 18), "does not").unwrap();
         }
-        let read = |reduce| io::read_to_string(place.open_part(3, reduce, 17).unwrap().0).unwrap();
+        let read = |reduce| io::read_to_string(paths.open_part(3, reduce, 17).unwrap().0).unwrap();
         assert_eq!(read(1), "counts");
-        fs::rename(place.part_of(3, 0, 17), place.part(3, 0)).unwrap();
-        place.settle(map, 17, 2).unwrap();
-        place.settle(map, 17, 2).unwrap();
-        place.discard(18);
+        fs::rename(paths.part_of(3, 0, 17), paths.part(3, 0)).unwrap();
+        paths.settle(map, 17, 2).unwrap();
+        paths.settle(map, 17, 2).unwrap();
+        paths.discard(18);
         assert_eq!((read(0), read(1)), ("counts".into(), "counts".into()));
-        assert_eq!(fs::read_dir(&place.work).unwrap().count(), 2);
-        assert!(place.open_part(4, 0, 17).is_err());
-        place.clean();
-        assert!(!place.out.join(FOLDER).exists() && place.out.exists());
+        assert_eq!(fs::read_dir(&paths.work).unwrap().count(), 2);
+        assert!(paths.open_part(4, 0, 17).is_err());
+        paths.clean();
+        assert!(!paths.out.join(FOLDER).exists() && paths.out.exists());
     }
 
     #[test]
     fn results_go_where_nothing_is() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(in_the_way(&dir.path().join("new"), "job").unwrap(), None);
-        let place = place(dir.path());
-        assert_eq!(in_the_way(&place.out, "job").unwrap(), None, "what is left of itself");
-        assert_eq!(in_the_way(&place.out, "other").unwrap().as_deref(), Some("ab-job"));
-        fs::write(place.result(0), "").unwrap();
-        assert_eq!(in_the_way(&place.out, "job").unwrap().as_deref(), Some("mr-out-0"));
-        assert!(in_the_way(&place.result(0), "job").is_err(), "it is a file");
+        let paths = place(dir.path());
+        assert_eq!(in_the_way(&paths.out, "job").unwrap(), None, "what is left of itself");
+        assert_eq!(in_the_way(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
+        fs::write(paths.result(0), "").unwrap();
+        assert_eq!(in_the_way(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
+        assert!(in_the_way(&paths.result(0), "job").is_err(), "it is a file");
     }
 }

@@ -6,10 +6,10 @@ use std::path::Path;
 
 use bytes::Bytes;
 
-use super::attempt::Trouble;
-use super::control::Watch;
+use super::attempt::AttemptFailure;
+use super::control::AttemptControl;
 use super::error::Error;
-use super::input::Lines;
+use super::input::SplitReader;
 use super::merge::Merge;
 use super::program::{MapReduce, Values};
 use super::sorted::Pair;
@@ -19,15 +19,15 @@ use super::sorter::Sorter;
 pub(super) fn map(
     program: &dyn MapReduce,
     name: &str,
-    mut lines: Lines,
-    watch: &Watch,
+    mut lines: SplitReader,
+    control: &AttemptControl,
     sorter: &mut Sorter<'_>,
-) -> Result<(), Trouble> {
+) -> Result<(), AttemptFailure> {
     let mut content = Vec::new();
     lines.file.read_to_end(&mut content).map_err(Error::file("read", &lines.path))?;
     let mut result = Ok(());
     program.map(name, &content, &mut |key, rest| {
-        watch.moves(1);
+        control.moves(1);
         // The program cannot be interrupted, so after an error its output is discarded.
         if result.is_ok() {
             result = sorter.add(Pair { key, rest });
@@ -37,13 +37,13 @@ pub(super) fn map(
 }
 
 /// Reduces each key in turn, and writes the results to `path`.
-pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> Result<(), Trouble> {
+pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> Result<(), AttemptFailure> {
     let mut file = BufWriter::new(File::create(path).map_err(Error::file("write", path))?);
-    let mut pairs = Pairs { merge, next: None, left: 0, error: None };
+    let mut pairs = GroupedPairs { merge, next: None, left: 0, error: None };
     pairs.advance();
     while let Some((key, _)) = pairs.next.clone() {
-        if pairs.merge.watch.is_stopped() {
-            return Err(Trouble::Stopped);
+        if pairs.merge.control.is_stopped() {
+            return Err(AttemptFailure::Stopped);
         }
         let mut values = pairs.of(&key);
         let value = program.reduce(&key, Values(&mut values));
@@ -59,7 +59,7 @@ pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> 
     Ok(file.sync_all().map_err(Error::file("write", path))?)
 }
 
-struct Pairs<'w> {
+struct GroupedPairs<'w> {
     merge: Merge<'w>,
     /// The next key and value. `left` is the number of its remaining repetitions.
     next: Option<(Bytes, Bytes)>,
@@ -68,7 +68,7 @@ struct Pairs<'w> {
     error: Option<Error>,
 }
 
-impl Pairs<'_> {
+impl GroupedPairs<'_> {
     fn advance(&mut self) {
         self.next = match self.merge.next() {
             Ok(Some((pair, times))) => {
@@ -87,7 +87,7 @@ impl Pairs<'_> {
         let key = key.clone();
         std::iter::from_fn(move || {
             let value = self.next.as_ref().filter(|next| next.0 == key)?.1.clone();
-            self.merge.watch.moves(1);
+            self.merge.control.moves(1);
             self.left -= 1;
             if self.left == 0 {
                 self.advance();
@@ -101,14 +101,14 @@ impl Pairs<'_> {
 mod tests {
     use std::sync::Arc;
 
-    use super::super::merge::Source;
-    use super::super::sorted::{Reader, Writer};
+    use super::super::merge::ListOpener;
+    use super::super::sorted::{SortedListReader, SortedListWriter};
     use super::*;
 
     /// Is told to stop while it reduces.
-    struct Stopped(Arc<Watch>);
+    struct SelfStoppingProgram(Arc<AttemptControl>);
 
-    impl MapReduce for Stopped {
+    impl MapReduce for SelfStoppingProgram {
         fn map(&self, _file: &str, _content: &[u8], _emit: &mut dyn FnMut(&[u8], &[u8])) {}
 
         fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8> {
@@ -121,17 +121,18 @@ mod tests {
 
     #[test]
     fn a_program_is_heard_and_stopped_between_keys() {
-        let (dir, watch) = (tempfile::tempdir().unwrap(), Arc::new(Watch::default()));
+        let (dir, control) = (tempfile::tempdir().unwrap(), Arc::new(AttemptControl::default()));
         let path = dir.path().join("sorted");
-        let mut writer = Writer::create(&path).unwrap();
+        let mut writer = SortedListWriter::create(&path).unwrap();
         for (key, times) in [(b"a", 1_000), (b"b", 1), (b"c", 1)] {
             writer.add(Pair { key, rest: b"" }, times).unwrap();
         }
         writer.end_list().unwrap();
         writer.finish(false).unwrap();
-        let source = || Reader::open(File::open(&path).unwrap(), path.clone(), 0);
-        let merge = Merge::new(&watch, [Box::new(source) as Source<'_>], 2, |_| unreachable!()).unwrap();
-        let reduced = reduce(&Stopped(watch.clone()), merge, &dir.path().join("result"));
-        assert!(matches!(reduced, Err(Trouble::Stopped)), "{reduced:?}");
+        let source = || SortedListReader::open(File::open(&path).unwrap(), path.clone(), 0);
+        let merge =
+            Merge::new(&control, [Box::new(source) as ListOpener<'_>], 2, |_| unreachable!()).unwrap();
+        let reduced = reduce(&SelfStoppingProgram(control.clone()), merge, &dir.path().join("result"));
+        assert!(matches!(reduced, Err(AttemptFailure::Stopped)), "{reduced:?}");
     }
 }

@@ -6,60 +6,64 @@ use std::collections::{BinaryHeap, VecDeque};
 use std::fs::File;
 use std::path::{Path, PathBuf};
 
-use super::control::Watch;
+use super::control::AttemptControl;
 use super::error::Error;
-use super::sorted::{Pair, Reader, Writer};
+use super::sorted::{Pair, SortedListReader, SortedListWriter};
 
 /// A list that is not open yet. An empty one opens as [`None`].
-pub(super) type Source<'a> = Box<dyn FnOnce() -> Result<Option<Reader>, Error> + 'a>;
+pub(super) type ListOpener<'a> = Box<dyn FnOnce() -> Result<Option<SortedListReader>, Error> + 'a>;
 
 pub(super) struct Merge<'w> {
     /// The progress and stop state of the attempt that reads the merge.
-    pub(super) watch: &'w Watch,
+    pub(super) control: &'w AttemptControl,
     /// The list with the smallest pair is on top.
     lists: BinaryHeap<List>,
     /// Whether the pair on top has been returned already.
     seen: bool,
-    _scratch: Scratch,
+    _scratch: ScratchFiles,
 }
 
-struct List(Reader);
+struct List(SortedListReader);
 
 /// Temporary files, removed on drop.
 #[derive(Default)]
-struct Scratch(Vec<PathBuf>);
+struct ScratchFiles(Vec<PathBuf>);
 
 impl<'w> Merge<'w> {
     /// Merges `sources`, with at most `open_max` open at once. `scratch` names the intermediate files.
     pub(super) fn new<'a>(
-        watch: &'w Watch,
-        sources: impl IntoIterator<Item = Source<'a>>,
+        control: &'w AttemptControl,
+        sources: impl IntoIterator<Item = ListOpener<'a>>,
         open_max: usize,
         scratch: impl Fn(usize) -> PathBuf,
     ) -> Result<Self, Error> {
-        let (mut sources, mut written) = (sources.into_iter().collect::<VecDeque<_>>(), Scratch::default());
+        let (mut sources, mut written) =
+            (sources.into_iter().collect::<VecDeque<_>>(), ScratchFiles::default());
         while sources.len() > open_max.max(2) {
             let path = scratch(written.0.len());
             written.0.push(path.clone());
-            Self::open(watch, sources.drain(..open_max.max(2)))?.write(&path)?;
+            Self::open(control, sources.drain(..open_max.max(2)))?.write(&path)?;
             sources.push_back(Box::new(move || {
                 let file = File::open(&path).map_err(Error::file("read", &path))?;
-                Reader::open(file, path, 0)
+                SortedListReader::open(file, path, 0)
             }));
         }
-        Ok(Self { _scratch: written, ..Self::open(watch, sources)? })
+        Ok(Self { _scratch: written, ..Self::open(control, sources)? })
     }
 
-    fn open<'a>(watch: &'w Watch, sources: impl IntoIterator<Item = Source<'a>>) -> Result<Self, Error> {
+    fn open<'a>(
+        control: &'w AttemptControl,
+        sources: impl IntoIterator<Item = ListOpener<'a>>,
+    ) -> Result<Self, Error> {
         let lists = sources.into_iter().filter_map(|open| open().transpose());
         let lists = lists.map(|list| list.map(List)).collect::<Result<_, _>>()?;
-        Ok(Self { watch, lists, seen: false, _scratch: Scratch::default() })
+        Ok(Self { control, lists, seen: false, _scratch: ScratchFiles::default() })
     }
 
     /// The next pair and its count in its list. Equal pairs are consecutive. Fails once the attempt is told to stop.
     pub(super) fn next(&mut self) -> Result<Option<(Pair<'_>, u64)>, Error> {
-        self.watch.moves(1);
-        if self.watch.is_stopped() {
+        self.control.moves(1);
+        if self.control.is_stopped() {
             return Err(Error::Stopped);
         }
         if self.seen
@@ -73,7 +77,7 @@ impl<'w> Merge<'w> {
     }
 
     /// Writes everything as one more list.
-    pub(super) fn append_to(mut self, writer: &mut Writer) -> Result<(), Error> {
+    pub(super) fn append_to(mut self, writer: &mut SortedListWriter) -> Result<(), Error> {
         while let Some((pair, times)) = self.next()? {
             writer.add(pair, times)?;
         }
@@ -82,13 +86,13 @@ impl<'w> Merge<'w> {
     }
 
     fn write(self, path: &Path) -> Result<(), Error> {
-        let mut writer = Writer::create(path)?;
+        let mut writer = SortedListWriter::create(path)?;
         self.append_to(&mut writer)?;
         writer.finish(false)
     }
 }
 
-impl Drop for Scratch {
+impl Drop for ScratchFiles {
     fn drop(&mut self) {
         for path in &self.0 {
             let _left = std::fs::remove_file(path);
@@ -126,7 +130,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut expected = Vec::new();
         for list in 0_u8..20 {
-            let mut writer = Writer::create(&dir.path().join(list.to_string())).unwrap();
+            let mut writer = SortedListWriter::create(&dir.path().join(list.to_string())).unwrap();
             for number in 0..u8::min(list, 9) {
                 let (key, rest) = ([number * (1 + list % 3)], [list % 2]);
                 expected.push((key, rest));
@@ -136,14 +140,14 @@ mod tests {
             writer.finish(false).unwrap();
         }
         expected.sort_unstable();
-        let watch = Watch::default();
+        let control = AttemptControl::default();
         for open_max in [1, 2, 3, 19, 20, 64] {
-            let source = |list: u8| -> Source<'_> {
+            let source = |list: u8| -> ListOpener<'_> {
                 let path = dir.path().join(list.to_string());
-                Box::new(move || Reader::open(File::open(&path).unwrap(), path, 0))
+                Box::new(move || SortedListReader::open(File::open(&path).unwrap(), path, 0))
             };
             let scratch = |number: usize| dir.path().join(format!("scratch-{number}"));
-            let mut merge = Merge::new(&watch, (0..20).map(source), open_max, scratch).unwrap();
+            let mut merge = Merge::new(&control, (0..20).map(source), open_max, scratch).unwrap();
             let mut found = Vec::new();
             while let Some((pair, times)) = merge.next().unwrap() {
                 found.extend((0..times).map(|_| ([pair.key[0]], [pair.rest[0]])));

@@ -71,10 +71,10 @@ pub use self::program::{MapReduce, Program, Values};
 pub use self::status::{Hand, Progress, Stage, status};
 pub use self::tasks::Tally;
 
-use self::attempt::Room;
-use self::layout::Place;
-use self::record::Record;
-use self::store::Store;
+use self::attempt::AttemptLimits;
+use self::layout::JobPaths;
+use self::record::JobRecord;
+use self::store::RetryingClient;
 use self::worker::Worker;
 use crate::Clerk;
 
@@ -118,12 +118,12 @@ impl Workers {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    fn room(&self) -> Room {
+    fn room(&self) -> AttemptLimits {
         // Leave half of the file descriptors to the rest of this process.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2 / self.count.max(1) as u64;
         let open_files =
             usize::try_from(files).unwrap_or(usize::MAX).clamp(*OPEN_FILES.start(), *OPEN_FILES.end());
-        Room { memory: self.memory, open_files }
+        AttemptLimits { memory: self.memory, open_files }
     }
 
     fn tell(&self, progress: impl FnOnce() -> Progress) {
@@ -145,11 +145,11 @@ pub async fn run(
     program: impl Into<Program>,
     workers: &Workers,
 ) -> Result<Progress, Error> {
-    let (store, program) = (Store::new(clerk), program.into());
+    let (store, program) = (RetryingClient::new(clerk), program.into());
     let record = submit::begin(&store, job, &program).await?;
-    let (before, place) = (record.is_done(), Place::of(&job.name, &record));
+    let (before, paths) = (record.is_done(), JobPaths::of(&job.name, &record));
     if before {
-        check_results(&place, &record)?;
+        check_results(&paths, &record)?;
     }
     let changed = before && job.has_changed(&record);
     Ok(Progress { before, changed, ..work(store, &job.name, record, program, workers).await? })
@@ -165,10 +165,10 @@ pub async fn join(
     program: impl Into<Program>,
     workers: &Workers,
 ) -> Result<Progress, Error> {
-    let store = Store::new(clerk);
+    let store = RetryingClient::new(clerk);
     let record = submit::find(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     let (before, program) = (record.is_done(), program.into());
-    if program.words() != (record.words.map.clone(), record.words.reduce.clone()) {
+    if program.words() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
         return Err(Error::Refused(format!("the job `{name}` runs another program")));
     }
     Ok(Progress { before, ..work(store, name, record, program, workers).await? })
@@ -176,9 +176,9 @@ pub async fn join(
 
 /// Works on a job until it is done, if it is not yet.
 async fn work(
-    store: Store,
+    store: RetryingClient,
     name: &str,
-    record: Record,
+    record: JobRecord,
     program: Program,
     workers: &Workers,
 ) -> Result<Progress, Error> {
@@ -209,9 +209,12 @@ async fn work(
 /// # Errors
 /// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
 pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
-    let words =
-        submit::find(&Store::new(clerk), name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value.words;
-    match (words.map, words.reduce) {
+    let parameters = submit::find(&RetryingClient::new(clerk), name)
+        .await?
+        .ok_or_else(|| Error::NoJob(name.into()))?
+        .value
+        .parameters;
+    match (parameters.map, parameters.reduce) {
         (Some(map), Some(reduce)) => Ok(Program::commands(map, reduce)),
         _ => Err(Error::Refused(format!(
             "the job `{name}` runs a Rust program: only that program can join it"
@@ -220,11 +223,11 @@ pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
 }
 
 /// Fails if a result of a finished job was deleted: running the job again does not recreate it.
-fn check_results(place: &Place, record: &Record) -> Result<(), Error> {
+fn check_results(paths: &JobPaths, record: &JobRecord) -> Result<(), Error> {
     let missing =
-        (0..record.words.reducers).map(|reduce| place.result(reduce)).find(|result| !result.exists());
+        (0..record.parameters.reducers).map(|reduce| paths.result(reduce)).find(|result| !result.exists());
     missing.map_or(Ok(()), |result| {
-        Err(Error::Refused(format!("the job is done, and {} is gone: {}", result.display(), place.anew())))
+        Err(Error::Refused(format!("the job is done, and {} is gone: {}", result.display(), paths.anew())))
     })
 }
 
@@ -242,9 +245,9 @@ mod tests {
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
         let (program, workers) = (Program::commands("cat", "uniq -c"), Workers::default());
-        let seen = submit::begin(&Store::new(&node), &job, &program).await.unwrap();
+        let seen = submit::begin(&RetryingClient::new(&node), &job, &program).await.unwrap();
         run(&node, &job, program.clone(), &workers).await.unwrap();
-        let late = work(Store::new(&node), "late", seen, program, &workers).await.unwrap();
+        let late = work(RetryingClient::new(&node), "late", seen, program, &workers).await.unwrap();
         assert_eq!((late.stage, late.reduces.done, late.reduces.under_way), (Stage::Done, 10, 0));
     }
 }

@@ -2,8 +2,8 @@
 //!
 //! | key                               | value                                                                       |
 //! |-----------------------------------|-----------------------------------------------------------------------------|
-//! | `mapreduce/job/NAME`              | [`Record`]: its parameters, and whether it is running, failed or done        |
-//! | `mapreduce/task/NAME/RUN/input/N` | [`Page`] N of the names and sizes of its files; written once                 |
+//! | `mapreduce/job/NAME`              | [`JobRecord`]: its parameters, and whether it is running, failed or done        |
+//! | `mapreduce/task/NAME/RUN/input/N` | [`InputPage`] N of the names and sizes of its files; written once                 |
 //! | `mapreduce/task/NAME/RUN/map/N`   | [`Task`] N; absent until it is first claimed                                 |
 //! | `mapreduce/task/NAME/RUN/reduce/N`| as for `map/N`                                                              |
 //!
@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::input::Input;
+use super::input::InputFile;
 
 /// The format version of all records here. A job with another format is left untouched.
 pub(super) const FORMAT: u32 = 1;
@@ -23,12 +23,12 @@ pub(super) const FORMAT: u32 = 1;
 const PAGE_BYTES: usize = 32 * 1024;
 
 /// The key prefix of all jobs.
-pub(super) const JOBS: &str = "mapreduce/job/";
-const TASKS: &str = "mapreduce/task/";
+pub(super) const JOB_KEY_PREFIX: &str = "mapreduce/job/";
+const TASK_KEY_PREFIX: &str = "mapreduce/task/";
 
 /// A job's parameters, which must match to resume it. A command may change while no task has finished with the old command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Words {
+pub(super) struct JobParameters {
     /// Commands for `sh -c`; `None` for a Rust program.
     pub(super) map: Option<String>,
     pub(super) reduce: Option<String>,
@@ -43,25 +43,26 @@ pub(super) struct Words {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(super) struct JobRecord {
     pub(super) format: u32,
-    pub(super) state: State,
+    pub(super) state: JobState,
     /// The job's random id, used in its task keys and in the name of its work folder.
     pub(super) run: String,
     /// How often the job was resumed after failing. Failures from earlier rounds no longer count.
     pub(super) round: u32,
-    pub(super) patience_ms: u64,
+    #[serde(rename = "patience_ms")]
+    pub(super) timeout_ms: u64,
     /// The total size of the input files.
     pub(super) bytes: u64,
     pub(super) maps: u32,
     pub(super) pages: u32,
     #[serde(flatten)]
-    pub(super) words: Words,
+    pub(super) parameters: JobParameters,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum State {
+pub(super) enum JobState {
     Running,
     /// Why the job stopped, such as a task's final failure, and the program's error output.
     Failed {
@@ -78,12 +79,12 @@ pub(super) enum State {
 /// One of a job's tasks. Shown as `map 3`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct TaskId {
-    pub(super) kind: Kind,
+    pub(super) kind: TaskKind,
     pub(super) number: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Kind {
+pub(super) enum TaskKind {
     Map,
     Reduce,
 }
@@ -92,9 +93,10 @@ pub(super) enum Kind {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Task {
     #[serde(flatten)]
-    pub(super) is: Is,
+    pub(super) state: TaskState,
     /// How often the task was assigned to a worker.
-    pub(super) given: u32,
+    #[serde(rename = "given")]
+    pub(super) assignments: u32,
     /// How often its program failed, and in which of the job's rounds.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub(super) failed: u32,
@@ -109,7 +111,7 @@ pub(super) struct Task {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "state", rename_all = "lowercase")]
-pub(super) enum Is {
+pub(super) enum TaskState {
     #[default]
     Waiting,
     /// The worker renews its lease on the task by incrementing `beat`, which creates a new version of the key.
@@ -119,27 +121,27 @@ pub(super) enum Is {
 }
 
 /// Names and sizes of some of the files.
-pub(super) type Page = Vec<Input>;
+pub(super) type InputPage = Vec<InputFile>;
 
 #[expect(clippy::trivially_copy_pass_by_ref, reason = "serde hands out references")]
 fn is_zero(number: &u32) -> bool {
     *number == 0
 }
 
-impl Record {
+impl JobRecord {
     pub(super) fn patience(&self) -> Duration {
-        Duration::from_millis(self.patience_ms)
+        Duration::from_millis(self.timeout_ms)
     }
 
-    pub(super) fn count(&self, kind: Kind) -> u32 {
+    pub(super) fn count(&self, kind: TaskKind) -> u32 {
         match kind {
-            Kind::Map => self.maps,
-            Kind::Reduce => self.words.reducers,
+            TaskKind::Map => self.maps,
+            TaskKind::Reduce => self.parameters.reducers,
         }
     }
 
     pub(super) fn is_done(&self) -> bool {
-        matches!(self.state, State::Done { .. })
+        matches!(self.state, JobState::Done { .. })
     }
 }
 
@@ -152,8 +154,8 @@ impl Task {
     /// The state after worker `by` claims the task.
     pub(super) fn taken(&self, by: &str) -> Self {
         Self {
-            is: Is::Running { by: by.into(), beat: 0 },
-            given: self.given.saturating_add(1),
+            state: TaskState::Running { by: by.into(), beat: 0 },
+            assignments: self.assignments.saturating_add(1),
             ..self.clone()
         }
     }
@@ -165,20 +167,20 @@ impl Task {
 
     /// The state after worker `by` releases the task.
     pub(super) fn freed(&self, by: &str) -> Self {
-        let is = if self.is_with(by) { Is::Waiting } else { self.is.clone() };
-        Self { is, ..self.clone() }
+        let state = if self.is_with(by) { TaskState::Waiting } else { self.state.clone() };
+        Self { state, ..self.clone() }
     }
 
     pub(super) fn is_with(&self, who: &str) -> bool {
-        matches!(&self.is, Is::Running { by, .. } if by == who)
+        matches!(&self.state, TaskState::Running { by, .. } if by == who)
     }
 
     pub(super) fn is_done(&self) -> bool {
-        matches!(self.is, Is::Done { .. })
+        matches!(self.state, TaskState::Done { .. })
     }
 }
 
-impl Kind {
+impl TaskKind {
     pub(super) fn name(self) -> &'static str {
         match self {
             Self::Map => "map",
@@ -194,22 +196,22 @@ impl std::fmt::Display for TaskId {
 }
 
 pub(super) fn job_key(name: &str) -> String {
-    format!("{JOBS}{name}")
+    format!("{JOB_KEY_PREFIX}{name}")
 }
 
 /// The name of the job with this key.
 pub(super) fn job_name(key: &[u8]) -> Option<&str> {
-    std::str::from_utf8(key).ok()?.strip_prefix(JOBS)
+    std::str::from_utf8(key).ok()?.strip_prefix(JOB_KEY_PREFIX)
 }
 
 /// The key prefix of the tasks of this job and of earlier jobs with its name.
 pub(super) fn all_runs(name: &str) -> String {
-    format!("{TASKS}{name}/")
+    format!("{TASK_KEY_PREFIX}{name}/")
 }
 
 /// The key prefix of one job's pages and tasks.
 pub(super) fn one_run(name: &str, run: &str) -> String {
-    format!("{TASKS}{name}/{run}/")
+    format!("{TASK_KEY_PREFIX}{name}/{run}/")
 }
 
 pub(super) fn page_key(name: &str, run: &str, page: u32) -> String {
@@ -217,7 +219,7 @@ pub(super) fn page_key(name: &str, run: &str, page: u32) -> String {
 }
 
 /// The key prefix of the tasks of one kind.
-pub(super) fn tasks_of(name: &str, run: &str, kind: Kind) -> String {
+pub(super) fn tasks_of(name: &str, run: &str, kind: TaskKind) -> String {
     format!("{}{}/", one_run(name, run), kind.name())
 }
 
@@ -231,12 +233,12 @@ pub(super) fn task_number(key: &[u8]) -> Option<u32> {
 }
 
 /// The files' names and sizes, cut into pages.
-pub(super) fn pages(files: &[Input]) -> Vec<Page> {
+pub(super) fn pages(files: &[InputFile]) -> Vec<InputPage> {
     let (mut pages, mut bytes) = (Vec::new(), usize::MAX);
     for file in files {
         let more = file.0.len() + 24;
         if bytes.saturating_add(more) > PAGE_BYTES {
-            pages.push(Page::new());
+            pages.push(InputPage::new());
             bytes = 0;
         }
         bytes += more;
@@ -266,10 +268,10 @@ mod tests {
             &task.failed("here", 2, "no".into()),
             r#"{"state":"waiting","given":1,"failed":1,"round":2,"failed_by":"here","said":"no"}"#,
         );
-        let is = Is::Done { by: "here".into(), attempt: 7 };
-        check(&Task { is, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
+        let state = TaskState::Done { by: "here".into(), attempt: 7 };
+        check(&Task { state, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
         assert_eq!(
-            task_key("wc", "ab", TaskId { kind: Kind::Reduce, number: 12 }),
+            task_key("wc", "ab", TaskId { kind: TaskKind::Reduce, number: 12 }),
             "mapreduce/task/wc/ab/reduce/0000000012"
         );
         assert_eq!(task_number(b"mapreduce/task/wc/ab/reduce/0000000012"), Some(12));
@@ -277,7 +279,7 @@ mod tests {
 
     #[test]
     fn a_job_is_written_like_this() {
-        let words = Words {
+        let parameters = JobParameters {
             map: Some("cat".into()),
             reduce: Some("uniq -c".into()),
             reducers: 2,
@@ -287,21 +289,21 @@ mod tests {
             files: 1,
             names: "00".into(),
         };
-        let state = State::Failed { what: "map 3 (x) failed".into(), said: "no".into() };
-        let job = Record {
+        let state = JobState::Failed { what: "map 3 (x) failed".into(), said: "no".into() };
+        let job = JobRecord {
             format: 1,
             state,
             run: "ab".into(),
             round: 0,
-            patience_ms: 9,
+            timeout_ms: 9,
             bytes: 40,
             maps: 4,
             pages: 1,
-            words,
+            parameters,
         };
         let json = r#"{"format":1,"state":{"failed":{"what":"map 3 (x) failed","said":"no"}},"run":"ab","round":0,"patience_ms":9,"bytes":40,"maps":4,"pages":1,"map":"cat","reduce":"uniq -c","reducers":2,"dir":"/d","out":"/d/out","split":10,"files":1,"names":"00"}"#;
         assert_eq!(serde_json::to_string(&job).unwrap(), json);
-        assert_eq!(serde_json::from_str::<Record>(json).unwrap(), job);
+        assert_eq!(serde_json::from_str::<JobRecord>(json).unwrap(), job);
     }
 
     #[test]
@@ -316,7 +318,8 @@ mod tests {
 
     #[test]
     fn names_fill_pages() {
-        let files: Vec<_> = (0..5_000).map(|number| Input(format!("file-{number}"), number, false)).collect();
+        let files: Vec<_> =
+            (0..5_000).map(|number| InputFile(format!("file-{number}"), number, false)).collect();
         let pages = pages(&files);
         assert!(pages.len() > 3);
         assert!(pages.iter().all(|page| serde_json::to_vec(page).unwrap().len() <= PAGE_BYTES));

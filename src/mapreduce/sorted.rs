@@ -16,11 +16,11 @@ use std::path::{Path, PathBuf};
 use super::error::Error;
 
 /// A key and its value may take 16 MiB together.
-pub(super) const PAIR_MAX: usize = 16 << 20;
+pub(super) const PAIR_BYTES_MAX: usize = 16 << 20;
 /// A block is closed once it reaches this size.
-const BLOCK: usize = 64 * 1024;
+const BLOCK_BYTES: usize = 64 * 1024;
 /// Three numbers of ten bytes at most.
-const NUMBERS_MAX: usize = 30;
+const PAIR_HEADER_BYTES_MAX: usize = 30;
 
 /// Ordered bytewise by key, then by value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -29,7 +29,7 @@ pub(super) struct Pair<'a> {
     pub(super) rest: &'a [u8],
 }
 
-pub(super) struct Writer {
+pub(super) struct SortedListWriter {
     file: BufWriter<File>,
     path: PathBuf,
     block: Vec<u8>,
@@ -39,7 +39,7 @@ pub(super) struct Writer {
     times: u64,
 }
 
-impl Writer {
+impl SortedListWriter {
     pub(super) fn create(path: &Path) -> Result<Self, Error> {
         let file = File::create(path).map_err(Error::file("write", path))?;
         let file = BufWriter::new(file);
@@ -72,7 +72,7 @@ impl Writer {
             self.block.append(&mut self.last);
             self.times = 0;
         }
-        if self.block.len() >= BLOCK { self.put_block() } else { Ok(()) }
+        if self.block.len() >= BLOCK_BYTES { self.put_block() } else { Ok(()) }
     }
 
     fn put_block(&mut self) -> Result<(), Error> {
@@ -112,7 +112,7 @@ fn put_number(block: &mut Vec<u8>, mut number: u64) {
 }
 
 /// Iterates over one list.
-pub(super) struct Reader {
+pub(super) struct SortedListReader {
     file: File,
     path: PathBuf,
     block: Vec<u8>,
@@ -123,7 +123,7 @@ pub(super) struct Reader {
     times: u64,
 }
 
-impl Reader {
+impl SortedListReader {
     /// Opens the list that starts at byte `at`, positioned on its first pair; `None` if the list is empty.
     pub(super) fn open(mut file: File, path: PathBuf, at: u64) -> Result<Option<Self>, Error> {
         file.seek(SeekFrom::Start(at)).map_err(Error::file("read", &path))?;
@@ -164,7 +164,7 @@ impl Reader {
         let [a, b, c, d, crc @ ..] = header;
         let length = u32::from_le_bytes([a, b, c, d]) as usize;
         let damaged = |what| Error::Damaged(format!("{} has {what}", self.path.display()));
-        if length > BLOCK + PAIR_MAX + NUMBERS_MAX {
+        if length > BLOCK_BYTES + PAIR_BYTES_MAX + PAIR_HEADER_BYTES_MAX {
             return Err(damaged("a block that is too long"));
         }
         self.block.resize(length, 0);
@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     fn write(path: &Path, lists: &[&[(&str, &str)]]) -> Vec<u64> {
-        let mut writer = Writer::create(path).unwrap();
+        let mut writer = SortedListWriter::create(path).unwrap();
         let mut starts = vec![0];
         for list in lists {
             for (key, rest) in *list {
@@ -209,7 +209,7 @@ mod tests {
 
     fn read(path: &Path, at: u64) -> Result<Vec<(String, String, u64)>, Error> {
         let mut found = Vec::new();
-        let mut reader = Reader::open(File::open(path).unwrap(), path.into(), at)?;
+        let mut reader = SortedListReader::open(File::open(path).unwrap(), path.into(), at)?;
         while let Some(list) = &mut reader {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
             found.push((text(list.pair().key), text(list.pair().rest), list.times()));

@@ -9,18 +9,18 @@ use std::path::PathBuf;
 
 use hashbrown::HashTable;
 
-use super::attempt::Trouble;
-use super::control::Watch;
+use super::attempt::AttemptFailure;
+use super::control::AttemptControl;
 use super::error::Error;
-use super::merge::{Merge, Source};
-use super::sorted::{PAIR_MAX, Pair, Reader, Writer};
+use super::merge::{ListOpener, Merge};
+use super::sorted::{PAIR_BYTES_MAX, Pair, SortedListReader, SortedListWriter};
 
 /// Reduce tasks are numbered in two bytes.
 pub(super) const REDUCERS_MAX: u32 = u16::MAX as u32;
 /// After this many distinct pairs, the sorter decides whether deduplication is worthwhile.
-const SAMPLE: usize = 1 << 16;
+const DEDUPLICATION_SAMPLE_PAIRS: usize = 1 << 16;
 /// Pairs of up to this many bytes are stored inline, which saves a second cache miss.
-const SHORT: usize = 16;
+const INLINE_PAIR_BYTES: usize = 16;
 
 pub(super) struct Sorter<'a> {
     reducers: u32,
@@ -28,19 +28,19 @@ pub(super) struct Sorter<'a> {
     /// The bytes of pairs that are not stored inline.
     text: Vec<u8>,
     /// The deduplication table; `None` once deduplication is turned off.
-    seen: Option<HashTable<Kept>>,
+    seen: Option<HashTable<BufferedPair>>,
     repeated: usize,
     /// The pairs that are not in `seen`.
-    pairs: Vec<Kept>,
+    pairs: Vec<BufferedPair>,
     spills: Vec<Spill>,
     spill_path: &'a dyn Fn(usize) -> PathBuf,
-    watch: &'a Watch,
+    control: &'a AttemptControl,
 }
 
 /// A pair in memory.
-struct Kept {
+struct BufferedPair {
     /// The key and rest inline, or their offset in `text`.
-    start: [u8; SHORT],
+    start: [u8; INLINE_PAIR_BYTES],
     key: u32,
     rest: u32,
     times: u32,
@@ -59,7 +59,7 @@ impl<'a> Sorter<'a> {
         reducers: u32,
         memory: usize,
         spill_path: &'a dyn Fn(usize) -> PathBuf,
-        watch: &'a Watch,
+        control: &'a AttemptControl,
     ) -> Self {
         Self {
             reducers,
@@ -70,19 +70,19 @@ impl<'a> Sorter<'a> {
             pairs: Vec::new(),
             spills: Vec::new(),
             spill_path,
-            watch,
+            control,
         }
     }
 
-    pub(super) fn add(&mut self, pair: Pair<'_>) -> Result<(), Trouble> {
+    pub(super) fn add(&mut self, pair: Pair<'_>) -> Result<(), AttemptFailure> {
         let hash = if self.seen.is_some() { hash(pair) } else { 0 };
         if self.count(pair, hash) {
             return Ok(());
         }
         let length = pair.key.len() + pair.rest.len();
-        if length > PAIR_MAX {
-            return Err(Trouble::Program(format!(
-                "it made a key and value of {length} bytes; the limit is {PAIR_MAX}"
+        if length > PAIR_BYTES_MAX {
+            return Err(AttemptFailure::Program(format!(
+                "it made a key and value of {length} bytes; the limit is {PAIR_BYTES_MAX}"
             )));
         }
         if self.is_full(length) {
@@ -95,7 +95,7 @@ impl<'a> Sorter<'a> {
     /// Increments the count of a duplicate pair. Returns `false` if the pair is not in the table.
     fn count(&mut self, pair: Pair<'_>, hash: u64) -> bool {
         let (Some(seen), text) = (&mut self.seen, &self.text) else { return false };
-        let same = |kept: &Kept| kept.pair(text) == pair && kept.times < u32::MAX;
+        let same = |kept: &BufferedPair| kept.pair(text) == pair && kept.times < u32::MAX;
         let Some(kept) = seen.find_mut(hash, same) else { return false };
         kept.times += 1;
         self.repeated += 1;
@@ -105,15 +105,15 @@ impl<'a> Sorter<'a> {
     /// Leaves headroom: a growing table coexists with its old allocation, and later with the list to be sorted.
     fn is_full(&self, more: usize) -> bool {
         let (pairs, room) = match &self.seen {
-            Some(seen) => (seen.len(), self.memory / 4 / size_of::<Kept>()),
-            None => (self.pairs.len(), self.memory / 2 / size_of::<Kept>()),
+            Some(seen) => (seen.len(), self.memory / 4 / size_of::<BufferedPair>()),
+            None => (self.pairs.len(), self.memory / 2 / size_of::<BufferedPair>()),
         };
         pairs > 0 && (pairs >= room || self.text.len() + more > self.memory / 4)
     }
 
     fn keep(&mut self, pair: Pair<'_>, of_pair: u64) {
-        let (mut start, length) = ([0; SHORT], pair.key.len() + pair.rest.len());
-        if length <= SHORT {
+        let (mut start, length) = ([0; INLINE_PAIR_BYTES], pair.key.len() + pair.rest.len());
+        if length <= INLINE_PAIR_BYTES {
             start[..pair.key.len()].copy_from_slice(pair.key);
             start[pair.key.len()..length].copy_from_slice(pair.rest);
         } else {
@@ -122,12 +122,12 @@ impl<'a> Sorter<'a> {
             self.text.extend_from_slice(pair.rest);
         }
         let (key, rest) = (pair.key.len() as u32, pair.rest.len() as u32);
-        let kept = Kept { start, key, rest, times: 1, reducer: reducer_of(pair.key, self.reducers) };
+        let kept = BufferedPair { start, key, rest, times: 1, reducer: reducer_of(pair.key, self.reducers) };
         let text = &self.text;
         match &mut self.seen {
             Some(seen) => {
                 seen.insert_unique(of_pair, kept, |kept| hash(kept.pair(text)));
-                if seen.len() == SAMPLE && self.repeated < SAMPLE {
+                if seen.len() == DEDUPLICATION_SAMPLE_PAIRS && self.repeated < DEDUPLICATION_SAMPLE_PAIRS {
                     self.pairs.extend(seen.drain());
                     self.seen = None;
                 }
@@ -146,7 +146,7 @@ impl<'a> Sorter<'a> {
     fn spill(&mut self) -> Result<(), Error> {
         self.sort();
         let path = (self.spill_path)(self.spills.len());
-        let mut writer = Writer::create(&path)?;
+        let mut writer = SortedListWriter::create(&path)?;
         // Register the file first, so that it is removed even if writing fails.
         self.spills.push(Spill { path, starts: Vec::new() });
         let (mut starts, mut left) = (vec![0], self.pairs.as_slice());
@@ -174,8 +174,8 @@ impl<'a> Sorter<'a> {
         let mut left = self.pairs.as_slice();
         for reducer in 0..self.reducers {
             // Report progress: each file is fsynced, and there may be many.
-            self.watch.moves(1);
-            let mut writer = Writer::create(&path_of(reducer))?;
+            self.control.moves(1);
+            let mut writer = SortedListWriter::create(&path_of(reducer))?;
             left = write_list(&mut writer, left, reducer, &self.text)?;
             writer.end_list()?;
             writer.finish(true)?;
@@ -185,8 +185,8 @@ impl<'a> Sorter<'a> {
 
     fn merge(&self, reducer: u32, open_max: usize, path: PathBuf) -> Result<(), Error> {
         let scratch = |number| (self.spill_path)(self.spills.len() + number);
-        let mut writer = Writer::create(&path)?;
-        Merge::new(self.watch, self.spills.iter().map(|spill| spill.list(reducer)), open_max, scratch)?
+        let mut writer = SortedListWriter::create(&path)?;
+        Merge::new(self.control, self.spills.iter().map(|spill| spill.list(reducer)), open_max, scratch)?
             .append_to(&mut writer)?;
         writer.finish(true)
     }
@@ -201,10 +201,10 @@ impl Drop for Sorter<'_> {
 }
 
 impl Spill {
-    fn list(&self, reducer: u32) -> Source<'_> {
+    fn list(&self, reducer: u32) -> ListOpener<'_> {
         Box::new(move || {
             let file = File::open(&self.path).map_err(Error::file("read", &self.path))?;
-            Reader::open(
+            SortedListReader::open(
                 file,
                 self.path.clone(),
                 self.starts.get(reducer as usize).copied().unwrap_or_default(),
@@ -213,7 +213,7 @@ impl Spill {
     }
 }
 
-impl Kept {
+impl BufferedPair {
     fn pair<'t>(&'t self, text: &'t [u8]) -> Pair<'t> {
         let length = (self.key + self.rest) as usize;
         let [a, b, c, d, ..] = self.start;
@@ -228,11 +228,11 @@ impl Kept {
 
 /// Writes the pairs of one reduce task, which come first, and returns the others.
 fn write_list<'p>(
-    writer: &mut Writer,
-    pairs: &'p [Kept],
+    writer: &mut SortedListWriter,
+    pairs: &'p [BufferedPair],
     reducer: u32,
     text: &[u8],
-) -> Result<&'p [Kept], Error> {
+) -> Result<&'p [BufferedPair], Error> {
     let (its, others) = pairs.split_at(pairs.partition_point(|kept| kept.reducer <= reducer));
     its.iter().try_for_each(|kept| writer.add(kept.pair(text), kept.times.into()))?;
     Ok(others)
@@ -240,15 +240,15 @@ fn write_list<'p>(
 
 /// The reduce task of a key, as in the labs of MIT 6.5840. All workers must compute the same value.
 fn reducer_of(key: &[u8], reducers: u32) -> u32 {
-    (fnv(START, key) & 0x7fff_ffff) % reducers
+    (fnv(FNV_OFFSET_BASIS, key) & 0x7fff_ffff) % reducers
 }
 
 /// The hash for the deduplication table, which uses the highest and the lowest bits.
 fn hash(pair: Pair<'_>) -> u64 {
-    u64::from(fnv(fnv(START, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+    u64::from(fnv(fnv(FNV_OFFSET_BASIS, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
-const START: u32 = 0x811c_9dc5;
+const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
 
 /// FNV-1a.
 fn fnv(start: u32, bytes: &[u8]) -> u32 {
@@ -267,8 +267,8 @@ mod tests {
     fn check(pairs: &[(Vec<u8>, Vec<u8>)], memory: usize, spills: bool) {
         let dir = tempfile::tempdir().unwrap();
         let spill = |number: usize| dir.path().join(format!("spill-{number}"));
-        let watch = Watch::default();
-        let mut sorter = Sorter::new(3, memory, &spill, &watch);
+        let control = AttemptControl::default();
+        let mut sorter = Sorter::new(3, memory, &spill, &control);
         let mut expected: BTreeMap<u32, Vec<_>> = (0..3).map(|reducer| (reducer, Vec::new())).collect();
         for (key, rest) in pairs {
             assert!(sorter.add(Pair { key, rest }).is_ok());
@@ -279,9 +279,9 @@ mod tests {
         for (reducer, mut expected) in expected {
             expected.sort_unstable();
             let path = dir.path().join(reducer.to_string());
-            let source = || Reader::open(File::open(&path).unwrap(), path.clone(), 0);
-            let source = [Box::new(source) as Source<'_>];
-            let mut merge = Merge::new(&watch, source, 2, |_| unreachable!()).unwrap();
+            let source = || SortedListReader::open(File::open(&path).unwrap(), path.clone(), 0);
+            let source = [Box::new(source) as ListOpener<'_>];
+            let mut merge = Merge::new(&control, source, 2, |_| unreachable!()).unwrap();
             let mut found = Vec::new();
             while let Some((pair, times)) = merge.next().unwrap() {
                 found.extend((0..times).map(|_| (pair.key.to_vec(), pair.rest.to_vec())));
@@ -293,7 +293,7 @@ mod tests {
 
     fn pairs(count: u32, keys: u32) -> Vec<(Vec<u8>, Vec<u8>)> {
         let pair = |number: u32| {
-            let mixed = fnv(START, &number.to_be_bytes());
+            let mixed = fnv(FNV_OFFSET_BASIS, &number.to_be_bytes());
             (format!("key-{}", mixed % keys).into_bytes(), vec![b'v'; (mixed >> 8) as usize % 3])
         };
         (0..count).map(pair).collect()

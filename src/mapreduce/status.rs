@@ -2,10 +2,12 @@
 
 use super::error::Error;
 use super::layout::anew;
-use super::record::{Is, JOBS, Kind, Record, State, Task, TaskId, job_name, task_number, tasks_of};
-use super::store::{Store, parse};
+use super::record::{
+    JOB_KEY_PREFIX, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, job_name, task_number, tasks_of,
+};
+use super::store::{RetryingClient, parse};
 use super::submit::{check_format, find};
-use super::tasks::{Tally, Tasks};
+use super::tasks::{Tally, TaskTable};
 use crate::{Clerk, Scan};
 
 /// The progress of a job.
@@ -56,13 +58,13 @@ pub struct Hand {
 }
 
 impl Progress {
-    pub(super) fn new(name: &str, record: &Record, maps: Tally, reduces: Tally) -> Self {
+    pub(super) fn new(name: &str, record: &JobRecord, maps: Tally, reduces: Tally) -> Self {
         let stage = match &record.state {
-            State::Running => Stage::Running,
-            State::Failed { what, said } => Stage::Failed(format!("{what}: {said}")),
-            State::Done { .. } => Stage::Done,
+            JobState::Running => Stage::Running,
+            JobState::Failed { what, said } => Stage::Failed(format!("{what}: {said}")),
+            JobState::Done { .. } => Stage::Done,
         };
-        let (name, out) = (name.into(), record.words.out.clone());
+        let (name, out) = (name.into(), record.parameters.out.clone());
         Self { name, stage, out, maps, reduces, ..Self::default() }
     }
 
@@ -72,15 +74,15 @@ impl Progress {
     }
 
     /// The progress of a finished job, whose task keys are deleted.
-    pub(super) fn of_done(name: &str, record: &Record) -> Self {
-        let State::Done { failed, given_again: [maps, reduces] } = record.state else {
+    pub(super) fn of_done(name: &str, record: &JobRecord) -> Self {
+        let JobState::Done { failed, given_again: [maps, reduces] } = record.state else {
             return Self::default();
         };
         let done = |kind, given_again| {
             let all = record.count(kind);
             Tally { all, done: all, under_way: 0, given_again }
         };
-        Self { failed, ..Self::new(name, record, done(Kind::Map, maps), done(Kind::Reduce, reduces)) }
+        Self { failed, ..Self::new(name, record, done(TaskKind::Map, maps), done(TaskKind::Reduce, reduces)) }
     }
 }
 
@@ -89,14 +91,14 @@ impl Progress {
 /// # Errors
 /// [`Error::NoJob`] if there is no job of this name, or an error of the replicated map.
 pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, Error> {
-    let store = Store::new(clerk);
+    let store = RetryingClient::new(clerk);
     let Some(name) = name else {
         let mut all = Vec::new();
-        for pair in store.scan(Scan::prefix(JOBS)).await? {
+        for pair in store.scan(Scan::prefix(JOB_KEY_PREFIX)).await? {
             let Some(name) = job_name(&pair.key) else { continue };
             let record = parse(name, &pair.value)?;
             check_format(name, &record)?;
-            let record: Record =
+            let record: JobRecord =
                 serde_json::from_value(record).map_err(|error| Error::Damaged(error.to_string()))?;
             all.push(of(&store, name, &record).await?);
         }
@@ -106,17 +108,17 @@ pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, 
     Ok(vec![of(&store, name, &record).await?])
 }
 
-async fn of(store: &Store, name: &str, record: &Record) -> Result<Progress, Error> {
+async fn of(store: &RetryingClient, name: &str, record: &JobRecord) -> Result<Progress, Error> {
     if record.is_done() {
         return Ok(Progress::of_done(name, record));
     }
     let (mut tallies, mut hands, mut failed) = (Vec::new(), Vec::new(), 0);
-    for kind in [Kind::Map, Kind::Reduce] {
-        let mut tasks = Tasks::new(record.count(kind));
+    for kind in [TaskKind::Map, TaskKind::Reduce] {
+        let mut tasks = TaskTable::new(record.count(kind));
         for pair in store.scan(Scan::prefix(tasks_of(name, &record.run, kind))).await? {
             let Some(number) = task_number(&pair.key) else { continue };
             let task: Task = parse(&String::from_utf8_lossy(&pair.key), &pair.value)?;
-            if let Is::Running { by, .. } = &task.is {
+            if let TaskState::Running { by, .. } = &task.state {
                 hands.push(Hand { task: TaskId { kind, number }.to_string(), by: by.clone() });
             }
             tasks.learn(number, pair.version, task);

@@ -10,34 +10,39 @@ use super::error::Error;
 use crate::{Clerk, Compared, Pair, Scan, Written};
 
 /// The deadline of one attempt. The next attempt goes to another server.
-const DEADLINE: Duration = Duration::from_secs(2);
+const CALL_DEADLINE: Duration = Duration::from_secs(2);
 /// The pause before retrying a call that was refused immediately.
-const PAUSE: Duration = Duration::from_millis(50);
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// A worker gives up after this long without a response. Other workers continue, or the job resumes when it is run again.
-const SILENCE_MAX: Duration = Duration::from_secs(60);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Limit on concurrent deletes.
-const DELETE_AT_ONCE: usize = 64;
+const DELETES_IN_FLIGHT_MAX: usize = 64;
 
 #[derive(Clone, Debug)]
-pub(super) struct Store {
+pub(super) struct RetryingClient {
     clerk: Clerk,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct Read<T> {
+pub(super) struct VersionedValue<T> {
     pub(super) version: u64,
     pub(super) value: T,
 }
 
-impl Store {
+impl RetryingClient {
     pub(super) fn new(clerk: &Clerk) -> Self {
-        Self { clerk: clerk.with_deadline(DEADLINE) }
+        Self { clerk: clerk.with_deadline(CALL_DEADLINE) }
     }
 
-    pub(super) async fn get<T: DeserializeOwned>(&self, key: &str) -> Result<Option<Read<T>>, Error> {
+    pub(super) async fn get<T: DeserializeOwned>(
+        &self,
+        key: &str,
+    ) -> Result<Option<VersionedValue<T>>, Error> {
         let found = again(&self.clerk, || self.clerk.get(key)).await?;
-        found.map(|found| Ok(Read { version: found.version, value: parse(key, &found.value)? })).transpose()
+        found
+            .map(|found| Ok(VersionedValue { version: found.version, value: parse(key, &found.value)? }))
+            .transpose()
     }
 
     /// Compare-and-swap: stores `value` if `key` is at `version` (0: absent) and returns the new version, or `None` on a
@@ -49,14 +54,14 @@ impl Store {
         value: &impl Serialize,
     ) -> Result<Option<u64>, Error> {
         let value = serde_json::to_vec(value).map_err(|error| damaged(key, &error))?;
-        let end = Instant::now() + SILENCE_MAX;
+        let end = Instant::now() + RETRY_TIMEOUT;
         let mut result = self.clerk.compare_and_put(key, version, &value).await;
         loop {
             result = match result {
                 Ok(Compared::Swapped { version }) => return Ok(Some(version)),
                 Ok(Compared::Mismatch { .. }) => return Ok(None),
                 Err(crate::Error::Unknown(pending)) if Instant::now() < end => {
-                    pending.resolve(DEADLINE).await.and_then(Written::compared)
+                    pending.resolve(CALL_DEADLINE).await.and_then(Written::compared)
                 }
                 // The outcome is unknown, but reading the key reveals it: no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
@@ -70,7 +75,7 @@ impl Store {
                     }
                 }
                 Err(error) if passes(&self.clerk, &error) && Instant::now() < end => {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                     self.clerk.compare_and_put(key, version, &value).await
                 }
                 Err(error) => return Err(error.into()),
@@ -88,7 +93,7 @@ impl Store {
         let pairs = self.scan(Scan::prefix(prefix)).await?;
         let mut deleting = JoinSet::new();
         for pair in pairs.into_iter().filter(|pair| pair.version < before && unwanted(&pair.key)) {
-            if deleting.len() == DELETE_AT_ONCE {
+            if deleting.len() == DELETES_IN_FLIGHT_MAX {
                 ended(deleting.join_next().await)?;
             }
             let clerk = self.clerk.clone();
@@ -131,12 +136,14 @@ async fn again<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> Result<T, Er
 where
     F: Future<Output = crate::Result<T>>,
 {
-    let end = Instant::now() + SILENCE_MAX;
+    let end = Instant::now() + RETRY_TIMEOUT;
     loop {
         match call().await {
             Ok(value) => return Ok(value),
             Err(error) if error.is_in_doubt() && Instant::now() < end => {}
-            Err(error) if passes(clerk, &error) && Instant::now() < end => tokio::time::sleep(PAUSE).await,
+            Err(error) if passes(clerk, &error) && Instant::now() < end => {
+                tokio::time::sleep(RETRY_PAUSE).await
+            }
             Err(error) => return Err(error.into()),
         }
     }

@@ -5,29 +5,29 @@
 
 use std::time::Duration;
 
-use super::record::{Is, Task};
+use super::record::{Task, TaskState};
 
 /// One poll adds at most the task timeout divided by this to the observed time. A worker that has not polled for long has no
 /// evidence that others were silent; yet if every poll is slow, this many polls still suffice.
-const LOOKS: u32 = 4;
+const POLLS_PER_TIMEOUT_MIN: u32 = 4;
 
 /// The tasks of one kind, by number.
 #[derive(Debug)]
-pub(super) struct Tasks {
-    known: Vec<Known>,
+pub(super) struct TaskTable {
+    known: Vec<KnownTask>,
     /// All tasks below this number are done.
     first_open: usize,
     /// No task from this number on is known to have a key.
     end: usize,
     /// When the latest poll of the map began.
-    looked: Duration,
+    last_poll: Duration,
     /// The total observed time up to that poll.
-    watched: Duration,
+    observed: Duration,
 }
 
 /// A task as it was last seen.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Known {
+pub(super) struct KnownTask {
     /// 0 if the task has no key because it was never claimed.
     pub(super) version: u64,
     /// The observed time at which this version was first seen.
@@ -49,10 +49,10 @@ pub struct Tally {
     pub given_again: u32,
 }
 
-impl Tasks {
+impl TaskTable {
     pub(super) fn new(count: u32) -> Self {
-        let known = vec![Known::default(); count as usize];
-        Self { known, first_open: 0, end: 0, looked: Duration::ZERO, watched: Duration::ZERO }
+        let known = vec![KnownTask::default(); count as usize];
+        Self { known, first_open: 0, end: 0, last_poll: Duration::ZERO, observed: Duration::ZERO }
     }
 
     /// Records a task's state as read from the map. Returns whether it is newer than the known state.
@@ -62,7 +62,7 @@ impl Tasks {
         // A response may be stale, and done is final.
         let is_news = version > known.version && !known.task.is_done();
         if is_news {
-            *known = Known { version, since: self.watched, task };
+            *known = KnownTask { version, since: self.observed, task };
         }
         self.end = self.end.max(number + 1);
         while self.known.get(self.first_open).is_some_and(|known| known.task.is_done()) {
@@ -72,15 +72,17 @@ impl Tasks {
     }
 
     /// Advances the observed time. Call it before each poll of the map.
-    pub(super) fn look(&mut self, now: Duration, patience: Duration) {
-        self.watched += now.saturating_sub(self.looked).min(patience / LOOKS);
-        self.looked = now;
+    pub(super) fn look(&mut self, now: Duration, timeout: Duration) {
+        self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
+        self.last_poll = now;
     }
 
     /// Makes all running tasks claimable immediately, because their workers are known to be dead.
     pub(super) fn free_all(&mut self) {
-        for known in self.known.iter_mut().filter(|known| matches!(known.task.is, Is::Running { .. })) {
-            known.task.is = Is::Waiting;
+        for known in
+            self.known.iter_mut().filter(|known| matches!(known.task.state, TaskState::Running { .. }))
+        {
+            known.task.state = TaskState::Waiting;
         }
     }
 
@@ -88,34 +90,34 @@ impl Tasks {
     /// workers for the duration `left`.
     pub(super) fn next(
         &self,
-        patience: Duration,
+        timeout: Duration,
         left: Duration,
         failed_here: impl Fn(&Task) -> bool,
-    ) -> Option<(u32, &Known)> {
-        let waits = |known: &Known| {
-            known.task.is == Is::Waiting
-                && (self.watched.saturating_sub(known.since) >= left || !failed_here(&known.task))
+    ) -> Option<(u32, &KnownTask)> {
+        let waits = |known: &KnownTask| {
+            known.task.state == TaskState::Waiting
+                && (self.observed.saturating_sub(known.since) >= left || !failed_here(&known.task))
         };
-        let silent = |known: &Known| {
-            matches!(known.task.is, Is::Running { .. })
-                && self.watched.saturating_sub(known.since) >= patience
+        let silent = |known: &KnownTask| {
+            matches!(known.task.state, TaskState::Running { .. })
+                && self.observed.saturating_sub(known.since) >= timeout
         };
         self.find(waits).or_else(|| self.find(silent))
     }
 
-    fn find(&self, wanted: impl Fn(&Known) -> bool) -> Option<(u32, &Known)> {
+    fn find(&self, wanted: impl Fn(&KnownTask) -> bool) -> Option<(u32, &KnownTask)> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.map(|(number, known)| (number as u32, known)).find(|(_, known)| wanted(known))
     }
 
-    pub(super) fn get(&self, number: u32) -> Known {
+    pub(super) fn get(&self, number: u32) -> KnownTask {
         self.known.get(number as usize).cloned().unwrap_or_default()
     }
 
     /// The running tasks, whose keys must be polled for changes.
     pub(super) fn under_way(&self) -> Vec<u32> {
         let open = self.known.iter().enumerate().skip(self.first_open);
-        open.filter(|(_, known)| matches!(known.task.is, Is::Running { .. }))
+        open.filter(|(_, known)| matches!(known.task.state, TaskState::Running { .. }))
             .map(|(number, _)| number as u32)
             .collect()
     }
@@ -131,22 +133,22 @@ impl Tasks {
 
     /// The committed attempt of each task; 0 for a task that is not done.
     pub(super) fn attempts(&self) -> Vec<u64> {
-        let attempt = |known: &Known| match known.task.is {
-            Is::Done { attempt, .. } => attempt,
-            Is::Waiting | Is::Running { .. } => 0,
+        let attempt = |known: &KnownTask| match known.task.state {
+            TaskState::Done { attempt, .. } => attempt,
+            TaskState::Waiting | TaskState::Running { .. } => 0,
         };
         self.known.iter().map(attempt).collect()
     }
 
     pub(super) fn tally(&self) -> Tally {
         let mut tally = Tally { all: self.known.len() as u32, ..Tally::default() };
-        for Known { task, .. } in &self.known {
-            match task.is {
-                Is::Waiting => {}
-                Is::Running { .. } => tally.under_way += 1,
-                Is::Done { .. } => tally.done += 1,
+        for KnownTask { task, .. } in &self.known {
+            match task.state {
+                TaskState::Waiting => {}
+                TaskState::Running { .. } => tally.under_way += 1,
+                TaskState::Done { .. } => tally.done += 1,
             }
-            tally.given_again += task.given.saturating_sub(1);
+            tally.given_again += task.assignments.saturating_sub(1);
         }
         tally
     }
@@ -160,31 +162,31 @@ impl Tasks {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(10);
+    const TASK_TIMEOUT: Duration = Duration::from_secs(10);
 
     fn seconds(seconds: u64) -> Duration {
         Duration::from_secs(seconds)
     }
 
     /// Looks every second from `from` to `to`, and sees nothing new.
-    fn watch(tasks: &mut Tasks, from: u64, to: u64) {
+    fn watch(tasks: &mut TaskTable, from: u64, to: u64) {
         for now in from..=to {
-            tasks.look(seconds(now), PATIENCE);
+            tasks.look(seconds(now), TASK_TIMEOUT);
         }
     }
 
-    fn next(tasks: &Tasks) -> Option<u32> {
-        tasks.next(PATIENCE, Duration::ZERO, |_| false).map(|(number, _)| number)
+    fn next(tasks: &TaskTable) -> Option<u32> {
+        tasks.next(TASK_TIMEOUT, Duration::ZERO, |_| false).map(|(number, _)| number)
     }
 
     #[test]
     fn what_waits_is_taken_in_order_and_done_is_final() {
-        let mut tasks = Tasks::new(3);
+        let mut tasks = TaskTable::new(3);
         assert_eq!(next(&tasks), Some(0));
         let taken = Task::default().taken("a");
         tasks.learn(0, 5, taken.clone());
         assert_eq!(next(&tasks), Some(1));
-        let done = Task { is: Is::Done { by: "a".into(), attempt: 5 }, ..taken.clone() };
+        let done = Task { state: TaskState::Done { by: "a".into(), attempt: 5 }, ..taken.clone() };
         tasks.learn(0, 9, done);
         tasks.learn(0, 12, taken.clone());
         tasks.learn(2, 7, taken);
@@ -196,13 +198,13 @@ mod tests {
 
     #[test]
     fn a_silent_worker_loses_its_task_and_one_that_asks_keeps_it() {
-        let mut tasks = Tasks::new(1);
+        let mut tasks = TaskTable::new(1);
         let taken = Task::default().taken("a");
         watch(&mut tasks, 0, 3);
         tasks.learn(0, 5, taken.clone());
         watch(&mut tasks, 4, 12);
         assert_eq!(next(&tasks), None);
-        let asked = Task { is: Is::Running { by: "a".into(), beat: 1 }, ..taken };
+        let asked = Task { state: TaskState::Running { by: "a".into(), beat: 1 }, ..taken };
         tasks.learn(0, 6, asked);
         watch(&mut tasks, 13, 21);
         assert_eq!(next(&tasks), None);
@@ -214,7 +216,7 @@ mod tests {
     /// hear them.
     #[test]
     fn who_has_not_looked_is_patient_anew() {
-        let mut tasks = Tasks::new(1);
+        let mut tasks = TaskTable::new(1);
         watch(&mut tasks, 0, 1);
         tasks.learn(0, 5, Task::default().taken("a"));
         watch(&mut tasks, 100, 107);
@@ -226,22 +228,22 @@ mod tests {
     /// On a machine so busy that no look is quick, the dead are found out all the same.
     #[test]
     fn slow_looks_find_the_silent() {
-        let mut tasks = Tasks::new(1);
+        let mut tasks = TaskTable::new(1);
         tasks.learn(0, 5, Task::default().taken("a"));
         for now in [8, 16, 24] {
-            tasks.look(seconds(now), PATIENCE);
+            tasks.look(seconds(now), TASK_TIMEOUT);
             assert_eq!(next(&tasks), None);
         }
-        tasks.look(seconds(32), PATIENCE);
+        tasks.look(seconds(32), TASK_TIMEOUT);
         assert_eq!(next(&tasks), Some(0));
     }
 
     #[test]
     fn what_failed_here_is_left_to_others_for_a_while() {
-        let mut tasks = Tasks::new(2);
-        let next = |tasks: &Tasks| {
+        let mut tasks = TaskTable::new(2);
+        let next = |tasks: &TaskTable| {
             let failed_here = |task: &Task| task.failed_by == "a";
-            tasks.next(PATIENCE, seconds(5), failed_here).map(|(number, _)| number)
+            tasks.next(TASK_TIMEOUT, seconds(5), failed_here).map(|(number, _)| number)
         };
         tasks.learn(0, 5, Task::default().taken("a").failed("a", 0, "no".into()));
         assert_eq!(next(&tasks), Some(1));
@@ -254,10 +256,10 @@ mod tests {
 
     #[test]
     fn the_dead_are_not_waited_for() {
-        let mut tasks = Tasks::new(1);
+        let mut tasks = TaskTable::new(1);
         tasks.learn(0, 5, Task::default().taken("a"));
         tasks.free_all();
-        let (number, known) = tasks.next(PATIENCE, Duration::ZERO, |_| false).unwrap();
-        assert_eq!((number, known.version, known.task.given), (0, 5, 1));
+        let (number, known) = tasks.next(TASK_TIMEOUT, Duration::ZERO, |_| false).unwrap();
+        assert_eq!((number, known.version, known.task.assignments), (0, 5, 1));
     }
 }

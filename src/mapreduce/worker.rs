@@ -8,92 +8,93 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tokio::task::JoinSet;
 
-use super::attempt::{Attempt, Room, Trouble};
-use super::control::Watch;
+use super::attempt::{AttemptFailure, AttemptLimits, TaskAttempt};
+use super::control::AttemptControl;
 use super::error::Error;
-use super::input::{Part, parts};
-use super::layout::{Place, attempt_of};
+use super::input::{InputSplit, parts};
+use super::layout::{JobPaths, attempt_of};
 use super::program::Program;
 use super::record::{
-    Is, Kind, Page, Record, State, Task, TaskId, one_run, page_key, task_key, task_number, tasks_of,
+    InputPage, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, one_run, page_key, task_key,
+    task_number, tasks_of,
 };
-use super::store::{Store, parse};
-use super::tasks::Tasks;
+use super::store::{RetryingClient, parse};
+use super::tasks::TaskTable;
 use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
 
 /// The interval at which a worker polls the map.
-const LOOK: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a task that failed here is left to other workers, which may be idle.
-const IDLE: Duration = LOOK.saturating_mul(5);
+const FAILED_TASK_DELAY: Duration = POLL_INTERVAL.saturating_mul(5);
 /// A worker keeps sending heartbeats for a program that makes no progress for this many task timeouts.
-const QUIET_MAX: u32 = 6;
+const STALLED_TIMEOUTS_MAX: u32 = 6;
 /// The grace period for stopped attempts. A Rust program may not notice the stop.
-const LEAVE_MAX: Duration = Duration::from_secs(2);
+const STOP_GRACE: Duration = Duration::from_secs(2);
 
 pub(super) struct Worker {
-    store: Store,
+    store: RetryingClient,
     name: String,
-    record: Record,
-    place: Place,
+    record: JobRecord,
+    paths: JobPaths,
     program: Program,
     workers: Workers,
-    room: Room,
+    limits: AttemptLimits,
     /// This worker's name in the map.
-    me: String,
+    worker_name: String,
     begun: Instant,
-    looked: Duration,
+    last_poll: Duration,
     /// When another worker was last seen active.
-    others: Option<Duration>,
-    parts: Arc<Vec<Part>>,
-    maps: Tasks,
-    reduces: Tasks,
+    others_seen_at: Option<Duration>,
+    parts: Arc<Vec<InputSplit>>,
+    maps: TaskTable,
+    reduces: TaskTable,
     /// The committed attempt of each map task, once all are done.
     attempts: Arc<Vec<u64>>,
-    mine: Vec<Mine>,
-    threads: JoinSet<(u64, Result<(), Trouble>)>,
+    local: Vec<LocalAttempt>,
+    threads: JoinSet<(u64, Result<(), AttemptFailure>)>,
     /// The number of tasks claimed so far.
     taken: u64,
 }
 
 /// A task that is running in this process.
-struct Mine {
+struct LocalAttempt {
     task: TaskId,
     /// The attempt number.
     number: u64,
     by: String,
-    watch: Arc<Watch>,
+    control: Arc<AttemptControl>,
     /// The time of the last heartbeat.
-    asked: Duration,
+    last_heartbeat: Duration,
     /// When the program last made progress, and its progress counter at that time.
-    heard: Duration,
-    moved: u64,
+    last_progress: Duration,
+    progress: u64,
 }
 
 /// Stops the attempt, however the worker ends.
-impl Drop for Mine {
+impl Drop for LocalAttempt {
     fn drop(&mut self) {
-        self.watch.stop();
+        self.control.stop();
     }
 }
 
 impl Worker {
     pub(super) async fn new(
-        store: Store,
+        store: RetryingClient,
         name: &str,
-        record: Record,
+        record: JobRecord,
         program: Program,
         workers: Workers,
     ) -> Result<Self, Error> {
-        let place = Place::of(name, &record);
-        place.check()?;
-        let mut files = Page::new();
+        let paths = JobPaths::of(name, &record);
+        paths.check()?;
+        let mut files = InputPage::new();
         for page in 0..record.pages {
             let key = page_key(name, &record.run, page);
-            let page: Option<super::store::Read<Page>> = store.get(&key).await?;
+            let page: Option<super::store::VersionedValue<InputPage>> = store.get(&key).await?;
             files.append(&mut page.ok_or_else(|| Error::Damaged(format!("the map has no `{key}`")))?.value);
         }
-        let parts: Vec<Part> = parts(&files, record.words.split).collect();
+        let parts: Vec<InputSplit> = parts(&files, record.parameters.split).collect();
         if parts.len() != record.maps as usize {
             return Err(Error::Damaged(format!(
                 "the job `{name}` has {} map tasks and files for {}",
@@ -101,23 +102,23 @@ impl Worker {
                 parts.len()
             )));
         }
-        let number = |kind| Tasks::new(record.count(kind));
+        let number = |kind| TaskTable::new(record.count(kind));
         Ok(Self {
-            maps: number(Kind::Map),
-            reduces: number(Kind::Reduce),
-            room: workers.room(),
-            me: me(),
+            maps: number(TaskKind::Map),
+            reduces: number(TaskKind::Reduce),
+            limits: workers.room(),
+            worker_name: me(),
             begun: Instant::now(),
-            looked: Duration::ZERO,
-            others: None,
+            last_poll: Duration::ZERO,
+            others_seen_at: None,
             attempts: Arc::default(),
-            mine: Vec::new(),
+            local: Vec::new(),
             threads: JoinSet::new(),
             taken: 0,
             store,
             name: name.into(),
             record,
-            place,
+            paths,
             program,
             workers,
             parts: Arc::new(parts),
@@ -125,7 +126,7 @@ impl Worker {
     }
 
     /// Works until the job is done, and returns its final record.
-    pub(super) async fn run(mut self) -> Result<Record, Error> {
+    pub(super) async fn run(mut self) -> Result<JobRecord, Error> {
         let end = self.work().await;
         self.leave(matches!(end, Err(Error::Map(_)))).await;
         end.map(|()| self.record)
@@ -138,9 +139,9 @@ impl Worker {
         }
         loop {
             match &self.record.state {
-                State::Running => {}
-                State::Done { .. } => return Ok(()),
-                State::Failed { what, said } => {
+                JobState::Running => {}
+                JobState::Done { .. } => return Ok(()),
+                JobState::Failed { what, said } => {
                     return Err(Error::Failed { what: what.clone(), said: said.clone() });
                 }
             }
@@ -157,9 +158,9 @@ impl Worker {
                 Some(Ok((number, result))) = self.threads.join_next(), if !self.threads.is_empty() => {
                     self.conclude(number, result).await?;
                 }
-                () = tokio::time::sleep(LOOK) => {}
+                () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
-            if self.now() >= self.looked + LOOK {
+            if self.now() >= self.last_poll + POLL_INTERVAL {
                 self.ask_for_time().await?;
                 self.look().await?;
             }
@@ -170,10 +171,10 @@ impl Worker {
         self.begun.elapsed()
     }
 
-    fn tasks(&mut self, kind: Kind) -> &mut Tasks {
+    fn tasks(&mut self, kind: TaskKind) -> &mut TaskTable {
         match kind {
-            Kind::Map => &mut self.maps,
-            Kind::Reduce => &mut self.reduces,
+            TaskKind::Map => &mut self.maps,
+            TaskKind::Reduce => &mut self.reduces,
         }
     }
 
@@ -184,13 +185,13 @@ impl Worker {
     /// Polls the job record and every task that other workers may have changed.
     async fn look(&mut self) -> Result<(), Error> {
         self.read_job().await?;
-        for kind in [Kind::Map, Kind::Reduce] {
+        for kind in [TaskKind::Map, TaskKind::Reduce] {
             // No reduce task starts before all map tasks are done.
-            if kind == Kind::Reduce && !self.maps.all_done() {
+            if kind == TaskKind::Reduce && !self.maps.all_done() {
                 break;
             }
-            let (now, patience) = (self.now(), self.record.patience());
-            self.tasks(kind).look(now, patience);
+            let (now, timeout) = (self.now(), self.record.patience());
+            self.tasks(kind).look(now, timeout);
             for number in self.tasks(kind).under_way() {
                 self.read(TaskId { kind, number }).await?;
             }
@@ -205,7 +206,7 @@ impl Worker {
                 self.learn(TaskId { kind, number }, pair.version, parse(&key, &pair.value)?);
             }
         }
-        self.looked = self.now();
+        self.last_poll = self.now();
         Ok(())
     }
 
@@ -213,7 +214,7 @@ impl Worker {
         let found = submit::find(&self.store, &self.name).await?;
         let record = found.map(|found| found.value).filter(|record| record.run == self.record.run);
         let record = record.ok_or_else(|| Error::NoJob(self.name.clone()))?;
-        if record.words != self.record.words {
+        if record.parameters != self.record.parameters {
             return Err(Error::Refused(format!(
                 "the job `{}` now has a different command: run this again",
                 self.name
@@ -232,12 +233,11 @@ impl Worker {
     fn learn(&mut self, id: TaskId, version: u64, task: Task) {
         if task.is_done() {
             // The task is committed, so stop any local attempt at it.
-            self.mine.iter().filter(|mine| mine.task == id).for_each(|mine| mine.watch.stop());
+            self.local.iter().filter(|local| local.task == id).for_each(|local| local.control.stop());
         }
-        let with_other =
-            matches!(&task.is, Is::Running { by, .. } | Is::Done { by, .. } if !by.starts_with(&self.me));
+        let with_other = matches!(&task.state, TaskState::Running { by, .. } | TaskState::Done { by, .. } if !by.starts_with(&self.worker_name));
         if self.tasks(id.kind).learn(id.number, version, task) && with_other {
-            self.others = Some(self.now());
+            self.others_seen_at = Some(self.now());
         }
         if self.maps.all_done() && self.attempts.is_empty() {
             self.attempts = Arc::new(self.maps.attempts());
@@ -249,18 +249,19 @@ impl Worker {
         self.maps.free_all();
         self.reduces.free_all();
         let counts = [self.maps.attempts(), self.reduces.attempts()].concat();
-        self.place.sweep(|name| attempt_of(name).is_some_and(|attempt| !counts.contains(&attempt)));
+        self.paths.sweep(|name| attempt_of(name).is_some_and(|attempt| !counts.contains(&attempt)));
     }
 
     /// Claims tasks until every slot is busy.
     async fn take(&mut self) -> Result<(), Error> {
-        while self.mine.len() < self.workers.count && self.record.state == State::Running {
-            let kind = if self.maps.all_done() { Kind::Reduce } else { Kind::Map };
-            let (patience, left, round, me) =
-                (self.record.patience(), self.left(), self.record.round, self.me.clone());
-            let failed_here =
-                |task: &Task| (1..TRIES).contains(&task.failures(round)) && task.failed_by.starts_with(&me);
-            let Some((number, known)) = self.tasks(kind).next(patience, left, failed_here) else {
+        while self.local.len() < self.workers.count && self.record.state == JobState::Running {
+            let kind = if self.maps.all_done() { TaskKind::Reduce } else { TaskKind::Map };
+            let (timeout, left, round, worker_name) =
+                (self.record.patience(), self.left(), self.record.round, self.worker_name.clone());
+            let failed_here = |task: &Task| {
+                (1..TRIES).contains(&task.failures(round)) && task.failed_by.starts_with(&worker_name)
+            };
+            let Some((number, known)) = self.tasks(kind).next(timeout, left, failed_here) else {
                 return Ok(());
             };
             let (id, version, task) = (TaskId { kind, number }, known.version, known.task.clone());
@@ -268,7 +269,7 @@ impl Worker {
                 return self.fail(id, task.said).await;
             }
             self.taken += 1;
-            let by = format!("{}/{}", self.me, self.taken);
+            let by = format!("{}/{}", self.worker_name, self.taken);
             let taken = task.taken(&by);
             let Some(version) = self.store.swap(&self.key(id), version, &taken).await? else {
                 // Another worker claimed the task first, or the job is done and the key is deleted.
@@ -279,7 +280,7 @@ impl Worker {
             self.learn(id, version, taken);
             // If the job just finished and its keys were deleted, the swap has recreated a stray key.
             self.read_job().await?;
-            if self.record.state == State::Running {
+            if self.record.state == JobState::Running {
                 self.start(id, version, by);
             } else {
                 self.give_back(id, &by).await?;
@@ -290,55 +291,63 @@ impl Worker {
 
     /// How long a task that failed here is left to other workers: its program may be missing on this machine only.
     fn left(&self) -> Duration {
-        match self.others {
+        match self.others_seen_at {
             _ if self.workers.alone => Duration::ZERO,
             Some(seen) if self.now() < seen + self.record.patience() => Duration::MAX,
-            Some(_) | None => IDLE,
+            Some(_) | None => FAILED_TASK_DELAY,
         }
     }
 
     fn start(&mut self, task: TaskId, number: u64, by: String) {
-        let (watch, now) = (Arc::new(Watch::default()), self.now());
-        let attempt = Attempt {
+        let (control, now) = (Arc::new(AttemptControl::default()), self.now());
+        let attempt = TaskAttempt {
             task,
             number,
             parts: self.parts.clone(),
             maps: self.attempts.clone(),
             program: self.program.clone(),
-            place: self.place.clone(),
-            reducers: self.record.words.reducers,
-            room: self.room,
-            watch: watch.clone(),
+            paths: self.paths.clone(),
+            reducers: self.record.parameters.reducers,
+            limits: self.limits,
+            control: control.clone(),
         };
         self.threads.spawn_blocking(move || (number, attempt.run()));
-        self.mine.push(Mine { task, number, by, watch, asked: now, heard: now, moved: 0 });
+        self.local.push(LocalAttempt {
+            task,
+            number,
+            by,
+            control,
+            last_heartbeat: now,
+            last_progress: now,
+            progress: 0,
+        });
     }
 
     /// Records the outcome of an attempt in the map.
-    async fn conclude(&mut self, number: u64, result: Result<(), Trouble>) -> Result<(), Error> {
-        let Some(at) = self.mine.iter().position(|mine| mine.number == number) else { return Ok(()) };
-        let mine = self.mine.swap_remove(at);
-        let (id, by, round) = (mine.task, mine.by.clone(), self.record.round);
+    async fn conclude(&mut self, number: u64, result: Result<(), AttemptFailure>) -> Result<(), Error> {
+        let Some(at) = self.local.iter().position(|local| local.number == number) else { return Ok(()) };
+        let local = self.local.swap_remove(at);
+        let (id, by, round) = (local.task, local.by.clone(), self.record.round);
         let concluded = match result {
             Ok(()) => {
-                let is = Is::Done { by: by.clone(), attempt: number };
-                let done = |task: &Task| Task { is: is.clone(), said: String::new(), ..task.clone() };
+                let state = TaskState::Done { by: by.clone(), attempt: number };
+                let done = |task: &Task| Task { state: state.clone(), said: String::new(), ..task.clone() };
                 let counts = self.change(id, done).await?;
-                let (place, reducers) = (self.place.clone(), self.record.words.reducers);
+                let (paths, reducers) = (self.paths.clone(), self.record.parameters.reducers);
                 blocking(move || {
                     if counts {
-                        return place.settle(id, number, reducers);
+                        return paths.settle(id, number, reducers);
                     }
-                    place.discard(number);
+                    paths.discard(number);
                     Ok(())
                 })
                 .await
             }
-            Err(Trouble::Program(said)) => {
+            Err(AttemptFailure::Program(said)) => {
                 self.change(id, |task| task.failed(&by, round, said.clone())).await.map(|_| ())
             }
-            Err(Trouble::Here(error)) => Err(error),
-            Err(Trouble::Stopped) => Ok(()),
+            Err(AttemptFailure::Local(error)) => Err(error),
+            Err(AttemptFailure::Stopped) => Ok(()),
         };
         self.give_back(id, &by).await.and(concluded)
     }
@@ -364,7 +373,7 @@ impl Worker {
     async fn change(&mut self, id: TaskId, next: impl Fn(&Task) -> Task) -> Result<bool, Error> {
         loop {
             let known = self.tasks(id.kind).get(id.number);
-            if known.task.is_done() || self.record.state != State::Running {
+            if known.task.is_done() || self.record.state != JobState::Running {
                 return Ok(false);
             }
             let task = next(&known.task);
@@ -389,25 +398,26 @@ impl Worker {
 
     /// Sends a heartbeat for each task whose program has made progress recently.
     async fn ask_for_time(&mut self) -> Result<(), Error> {
-        let (now, patience) = (self.now(), self.record.patience());
-        let mut asking = Vec::new();
-        for mine in self.mine.iter_mut().filter(|mine| now >= mine.asked + patience / 3) {
-            let moved = mine.watch.moved();
-            if moved != mine.moved {
-                (mine.moved, mine.heard) = (moved, now);
+        let (now, timeout) = (self.now(), self.record.patience());
+        let mut due = Vec::new();
+        for local in self.local.iter_mut().filter(|local| now >= local.last_heartbeat + timeout / 3) {
+            let progress = local.control.moved();
+            if progress != local.progress {
+                (local.progress, local.last_progress) = (progress, now);
             }
-            if now < mine.heard + patience * QUIET_MAX {
-                mine.asked = now;
-                asking.push((mine.task, mine.by.clone()));
+            if now < local.last_progress + timeout * STALLED_TIMEOUTS_MAX {
+                local.last_heartbeat = now;
+                due.push((local.task, local.by.clone()));
             }
         }
-        for (id, by) in asking {
+        for (id, by) in due {
             let known = self.tasks(id.kind).get(id.number);
-            let Is::Running { by: holder, beat } = &known.task.is else { continue };
+            let TaskState::Running { by: holder, beat } = &known.task.state else { continue };
             if *holder != by {
                 continue;
             }
-            let task = Task { is: Is::Running { by, beat: beat.wrapping_add(1) }, ..known.task.clone() };
+            let task =
+                Task { state: TaskState::Running { by, beat: beat.wrapping_add(1) }, ..known.task.clone() };
             match self.store.swap(&self.key(id), known.version, &task).await? {
                 Some(version) => self.learn(id, version, task),
                 None => {
@@ -421,33 +431,33 @@ impl Worker {
     /// Marks the job as failed, which stops all workers.
     async fn fail(&mut self, id: TaskId, said: String) -> Result<(), Error> {
         let what = match (id.kind, self.parts.get(id.number as usize)) {
-            (Kind::Map, Some(part)) => format!("{id} ({part}) failed {TRIES} times"),
+            (TaskKind::Map, Some(part)) => format!("{id} ({part}) failed {TRIES} times"),
             _ => format!("{id} failed {TRIES} times"),
         };
-        self.end(State::Failed { what, said }).await
+        self.end(JobState::Failed { what, said }).await
     }
 
     /// Once all tasks are done, renames the results to their final names and marks the job as done.
     async fn finish(&mut self) -> Result<(), Error> {
-        let (place, reduces) = (self.place.clone(), self.reduces.attempts());
+        let (paths, reduces) = (self.paths.clone(), self.reduces.attempts());
         blocking(move || {
             for (number, attempt) in (0..).zip(reduces) {
-                place.settle(TaskId { kind: Kind::Reduce, number }, attempt, 0)?;
+                paths.settle(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
             }
-            super::layout::sync_folder(&place.out)
+            super::layout::sync_folder(&paths.out)
         })
         .await?;
         let failed = self.maps.failures() + self.reduces.failures();
         let given_again = [&self.maps, &self.reduces].map(|tasks| tasks.tally().given_again);
-        self.end(State::Done { failed, given_again }).await
+        self.end(JobState::Done { failed, given_again }).await
     }
 
-    async fn end(&mut self, state: State) -> Result<(), Error> {
+    async fn end(&mut self, state: JobState) -> Result<(), Error> {
         let Some(found) = submit::find(&self.store, &self.name).await? else {
             return Err(Error::NoJob(self.name.clone()));
         };
-        if found.value.run == self.record.run && found.value.state == State::Running {
-            let record = Record { state, ..found.value };
+        if found.value.run == self.record.run && found.value.state == JobState::Running {
+            let record = JobRecord { state, ..found.value };
             self.store.swap(&super::record::job_key(&self.name), found.version, &record).await?;
         }
         self.read_job().await
@@ -455,14 +465,14 @@ impl Worker {
 
     /// Stops the attempts that still run here and, unless the map is `silent`, releases their tasks.
     async fn leave(&mut self, silent: bool) {
-        self.mine.iter().for_each(|mine| mine.watch.stop());
+        self.local.iter().for_each(|local| local.control.stop());
         let ended = async { while self.threads.join_next().await.is_some() {} };
-        let _cut_off = tokio::time::timeout(LEAVE_MAX, ended).await;
+        let _cut_off = tokio::time::timeout(STOP_GRACE, ended).await;
         if silent {
             return;
         }
-        for mine in std::mem::take(&mut self.mine) {
-            let _later = self.give_back(mine.task, &mine.by).await;
+        for local in std::mem::take(&mut self.local) {
+            let _later = self.give_back(local.task, &local.by).await;
         }
     }
 
@@ -477,10 +487,10 @@ impl Worker {
 
 /// Deletes a finished job's intermediate files and task keys. The worker that finished the job may have been killed before it did
 /// so, so every worker that sees the job done does it too.
-pub(super) async fn clear_up(store: &Store, name: &str, record: &Record) {
-    let place = Place::of(name, record);
+pub(super) async fn clear_up(store: &RetryingClient, name: &str, record: &JobRecord) {
+    let paths = JobPaths::of(name, record);
     let clean = move || {
-        place.clean();
+        paths.clean();
         Ok(())
     };
     let _left = blocking(clean).await;

@@ -16,7 +16,7 @@ use super::replica::Anchor;
 use super::snapshot::stream::Outgoing;
 use super::stop::StopReason;
 use super::tables::jobs::{TableEvent, TableJob};
-use crate::clerk::machine::Lent;
+use crate::clerk::machine::LentMap;
 use crate::kv::{Image, Owner, StateMachine};
 use crate::raft::membership::configuration::{Address, Configuration};
 use crate::raft::{BatchNumber, Incarnation, Message, Outbound, ReadError, SoftState};
@@ -262,7 +262,7 @@ pub trait Effects {
     }
     /// Lends the map to the in-process client, in place of any earlier loan. `None` withdraws it: no read that begins afterwards
     /// may see it.
-    fn lend(&mut self, lent: Option<Lent>);
+    fn lend(&mut self, lent: Option<LentMap>);
     /// Starts a background job.
     fn start(&mut self, job: Job);
     /// Lets the snapshot or the merge that is being written pause once, in favour of the log.

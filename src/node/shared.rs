@@ -11,7 +11,7 @@ use super::io::inbox::{Bounds, Inbox};
 use super::membership::Admission;
 use super::monitor::timings::Timings;
 use super::stop::StopReason;
-use crate::clerk::connection::shelf::Shelf;
+use crate::clerk::connection::shelf::LentMapCell;
 use crate::raft::Version;
 use crate::raft::membership::configuration::ClusterUuid;
 use crate::wire::members::NodeInfo;
@@ -34,7 +34,7 @@ pub struct Shared {
     /// The latencies that the replica has recorded.
     pub timings: Timings,
     /// The map, while it is lent to the in-process client.
-    pub(crate) shelf: Arc<Shelf>,
+    pub(crate) shelf: Arc<LentMapCell>,
     fault: Mutex<Option<StopReason>>,
     admission: Mutex<Option<Arc<Admission>>>,
 }

@@ -19,7 +19,7 @@ use super::membership::{Admission, PeerEvent, Question};
 use super::monitor::ClusterView;
 use super::replica::{Advanced, Anchor, ClientId, Durable, Input, Job, LogGrowth, Replica, ReplicaConfig};
 use super::stop::StopReason;
-use crate::clerk::machine::Lent;
+use crate::clerk::machine::LentMap;
 use crate::kv::{Command, Image, Limits, Owner, RequestId, SessionId, StateMachine, Write};
 use crate::raft::Version;
 use crate::raft::entry::{Bootstrap, no_op};
@@ -105,7 +105,7 @@ impl Effects for Tray {
     }
 
     fn reclaim(&mut self, _step: Reclaim) {}
-    fn lend(&mut self, _lent: Option<Lent>) {}
+    fn lend(&mut self, _lent: Option<LentMap>) {}
     fn configuration(&mut self, _configuration: &Arc<Configuration>) {}
     fn view(&mut self, _view: ClusterView) {}
     fn forgot(&mut self, _why: &str) {}

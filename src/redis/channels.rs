@@ -1,6 +1,6 @@
 //! `PUBLISH`. Messages travel through the log, so that subscribers on every member get them, in one order.
 //!
-//! A transaction stores its messages as the value of one key, [`KEY`] in database 0, which subscribers watch. The value is a
+//! A transaction stores its messages as the value of one key, [`MESSAGES_KEY`] in database 0, which subscribers watch. The value is a
 //! sequence of RESP arrays, each with a channel and a payload. The key has a short TTL. Redis clients do not see it in lists
 //! of keys, and cannot store a message in it except by `PUBLISH`.
 
@@ -13,32 +13,32 @@ use bytes::{Bytes, BytesMut};
 use super::commands::Command;
 use super::draft::Draft;
 use super::glob::Glob;
-use super::reply::{Outcome, Reply, Version, refusal};
+use super::reply::{CommandResult, Reply, RespVersion, refusal};
 use super::resp::Parser;
 
-pub(super) const KEY: &[u8] = b"__raftmap__:published";
+pub(super) const MESSAGES_KEY: &[u8] = b"__raftmap__:published";
 /// Watches read the history of changes, so delivery does not depend on this TTL.
-pub(super) const TTL: Duration = Duration::from_secs(1);
+pub(super) const MESSAGES_TTL: Duration = Duration::from_secs(1);
 /// The longest channel name: that of the longest pattern.
 const NAME_BYTES_MAX: usize = 1_024;
 
 /// Whether a subscription names a channel or a pattern.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Topic {
+pub(super) enum TopicKind {
     Channel,
     Pattern,
 }
 
 /// The number of one listener's subscribers to each channel and pattern.
 #[derive(Debug, Default)]
-pub(super) struct Audience(Mutex<BTreeMap<(Topic, Bytes), usize>>);
+pub(super) struct SubscriberCounts(Mutex<BTreeMap<(TopicKind, Bytes), usize>>);
 
-impl Audience {
-    pub(super) fn join(&self, topic: (Topic, Bytes)) {
+impl SubscriberCounts {
+    pub(super) fn join(&self, topic: (TopicKind, Bytes)) {
         *self.counts().entry(topic).or_default() += 1;
     }
 
-    pub(super) fn leave(&self, topic: (Topic, Bytes)) {
+    pub(super) fn leave(&self, topic: (TopicKind, Bytes)) {
         let mut counts = self.counts();
         if let Some(count @ 2..) = counts.remove(&topic) {
             counts.insert(topic, count - 1);
@@ -52,8 +52,8 @@ impl Audience {
     /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
     fn of(&self, channel: &Bytes, draft: &mut Draft) -> crate::Result<usize> {
         let counts = self.counts();
-        let mut sum = counts.get(&(Topic::Channel, channel.clone())).copied().unwrap_or(0);
-        for ((_, name), count) in counts.range((Topic::Pattern, Bytes::new())..) {
+        let mut sum = counts.get(&(TopicKind::Channel, channel.clone())).copied().unwrap_or(0);
+        for ((_, name), count) in counts.range((TopicKind::Pattern, Bytes::new())..) {
             let Ok(glob) = Glob::new(name) else { continue };
             let rest = channel.strip_prefix(glob.prefix()).unwrap_or_default();
             draft.charge(1 + rest.len() * (name.len() - glob.prefix().len()))?;
@@ -62,7 +62,7 @@ impl Audience {
         Ok(sum)
     }
 
-    fn counts(&self) -> MutexGuard<'_, BTreeMap<(Topic, Bytes), usize>> {
+    fn counts(&self) -> MutexGuard<'_, BTreeMap<(TopicKind, Bytes), usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -73,7 +73,7 @@ pub(super) fn is_reserved(name: &[u8]) -> bool {
 }
 
 /// Replies with the number of subscribers on this member, as Redis Cluster does.
-pub(super) fn publish(draft: &mut Draft, command: &Command) -> Outcome {
+pub(super) fn publish(draft: &mut Draft, command: &Command) -> CommandResult {
     let ([channel, payload], _) = command.first()?;
     if channel.len() > NAME_BYTES_MAX {
         return Err(refusal(format!("a channel's name has {NAME_BYTES_MAX} bytes at most")));
@@ -83,12 +83,12 @@ pub(super) fn publish(draft: &mut Draft, command: &Command) -> Outcome {
     }
     let mut message = BytesMut::new();
     Reply::Array(vec![Reply::Bulk(channel.clone()), Reply::Bulk(payload.clone())])
-        .write(Version::Two, &mut message);
+        .write(RespVersion::Two, &mut message);
     draft.publish(message.freeze());
-    Ok(Reply::count(draft.database.audience.clone().of(channel, draft)?))
+    Ok(Reply::count(draft.database.subscriber_counts.clone().of(channel, draft)?))
 }
 
-/// The channels and payloads in a value of [`KEY`]. Any client can write that key, so the first malformed message ends them.
+/// The channels and payloads in a value of [`MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.
 pub(super) fn decode(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
     let (mut parser, mut input) = (Parser::default(), BytesMut::from(value));
     std::iter::from_fn(move || parser.next(&mut input, 2 << 20).ok()??.try_into().ok())

@@ -6,26 +6,26 @@ use std::sync::LazyLock;
 
 use bytes::Bytes;
 
-use self::Kind::{Local, Read, Write};
-use super::channels::{self, Topic};
+use self::CommandKind::{Local, Read, Write};
+use super::channels::{self, TopicKind};
 use super::draft::Draft;
-use super::handlers::expiry::{self, Unit};
+use super::handlers::expiry::{self, ExpiryUnit};
 use super::handlers::{command_info, float, server_info, strings};
-use super::reply::{Outcome, Refusal, refusal};
+use super::reply::{CommandResult, ErrorReply, refusal};
 use super::resp::{WORD_BYTES, number, upper};
 
 /// Applies a command to a draft. The command's arity has been checked.
-pub(super) type Run = fn(&mut Draft, &Command) -> Outcome;
+pub(super) type DraftHandler = fn(&mut Draft, &Command) -> CommandResult;
 
 /// Selects a command's handler.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Kind {
+pub(super) enum CommandKind {
     /// Reads specific keys.
-    Read(Run),
+    Read(DraftHandler),
     /// May write specific keys, or publish.
-    Write(Run),
+    Write(DraftHandler),
     /// Needs neither the cluster nor the connection's state.
-    Local(fn(&Command) -> Outcome),
+    Local(fn(&Command) -> CommandResult),
     /// `EVAL` and its variants.
     Eval,
     Script,
@@ -38,8 +38,8 @@ pub(super) enum Kind {
     Multi,
     Exec,
     Discard,
-    Subscribe(Topic),
-    Unsubscribe(Topic),
+    Subscribe(TopicKind),
+    Unsubscribe(TopicKind),
     Ping,
     Info,
     Role,
@@ -67,7 +67,7 @@ pub(super) enum KeysAt {
 }
 
 /// A command's name, the number of its arguments, its keys and its handler.
-pub(super) type Row = (&'static str, RangeInclusive<usize>, KeysAt, Kind);
+pub(super) type CommandSpec = (&'static str, RangeInclusive<usize>, KeysAt, CommandKind);
 
 /// A known command with a valid number of arguments.
 #[derive(Clone, Debug)]
@@ -75,28 +75,28 @@ pub(super) struct Command {
     /// In upper case.
     pub(super) name: &'static str,
     pub(super) args: Vec<Bytes>,
-    pub(super) kind: Kind,
+    pub(super) kind: CommandKind,
     keys: KeysAt,
 }
 
-const ANY: usize = usize::MAX;
+const ANY_NUMBER: usize = usize::MAX;
 
-pub(super) static TABLE: &[Row] = &[
+pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
     ("GET", 1..=1, KeysAt::First, Read(strings::get)),
-    ("MGET", 1..=ANY, KeysAt::All, Read(strings::mget)),
+    ("MGET", 1..=ANY_NUMBER, KeysAt::All, Read(strings::mget)),
     ("STRLEN", 1..=1, KeysAt::First, Read(strings::strlen)),
     ("GETRANGE", 3..=3, KeysAt::First, Read(strings::getrange)),
-    ("EXISTS", 1..=ANY, KeysAt::All, Read(strings::exists)),
+    ("EXISTS", 1..=ANY_NUMBER, KeysAt::All, Read(strings::exists)),
     ("TYPE", 1..=1, KeysAt::First, Read(strings::kind)),
-    ("SET", 2..=ANY, KeysAt::First, Write(strings::set)),
+    ("SET", 2..=ANY_NUMBER, KeysAt::First, Write(strings::set)),
     ("SETNX", 2..=2, KeysAt::First, Write(strings::msetnx)),
-    ("SETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, Unit::Ex))),
-    ("PSETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, Unit::Px))),
-    ("MSET", 2..=ANY, KeysAt::Pairs, Write(strings::mset)),
-    ("MSETNX", 2..=ANY, KeysAt::Pairs, Write(strings::msetnx)),
+    ("SETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Ex))),
+    ("PSETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Px))),
+    ("MSET", 2..=ANY_NUMBER, KeysAt::Pairs, Write(strings::mset)),
+    ("MSETNX", 2..=ANY_NUMBER, KeysAt::Pairs, Write(strings::msetnx)),
     ("GETSET", 2..=2, KeysAt::First, Write(strings::getset)),
     ("GETDEL", 1..=1, KeysAt::First, Write(strings::getdel)),
-    ("GETEX", 1..=ANY, KeysAt::First, Write(strings::getex)),
+    ("GETEX", 1..=ANY_NUMBER, KeysAt::First, Write(strings::getex)),
     ("APPEND", 2..=2, KeysAt::First, Write(strings::append)),
     ("SETRANGE", 3..=3, KeysAt::First, Write(strings::setrange)),
     ("INCR", 1..=1, KeysAt::First, Write(strings::add)),
@@ -104,72 +104,97 @@ pub(super) static TABLE: &[Row] = &[
     ("INCRBY", 2..=2, KeysAt::First, Write(strings::add)),
     ("DECRBY", 2..=2, KeysAt::First, Write(strings::add)),
     ("INCRBYFLOAT", 2..=2, KeysAt::First, Write(float::add)),
-    ("DEL", 1..=ANY, KeysAt::All, Write(strings::del)),
-    ("UNLINK", 1..=ANY, KeysAt::All, Write(strings::del)),
+    ("DEL", 1..=ANY_NUMBER, KeysAt::All, Write(strings::del)),
+    ("UNLINK", 1..=ANY_NUMBER, KeysAt::All, Write(strings::del)),
     ("DELEX", 1..=3, KeysAt::First, Write(strings::delex)),
     ("DELIFEQ", 2..=2, KeysAt::First, Write(strings::delifeq)),
     ("RENAME", 2..=2, KeysAt::FirstTwo, Write(strings::rename)),
     ("RENAMENX", 2..=2, KeysAt::FirstTwo, Write(strings::renamenx)),
-    ("COPY", 2..=ANY, KeysAt::FirstTwo, Write(strings::copy)),
-    ("EXPIRE", 2..=ANY, KeysAt::First, Write(|draft, command| strings::expire(draft, command, Unit::Ex))),
-    ("PEXPIRE", 2..=ANY, KeysAt::First, Write(|draft, command| strings::expire(draft, command, Unit::Px))),
-    ("EXPIREAT", 2..=ANY, KeysAt::First, Write(|draft, command| strings::expire(draft, command, Unit::ExAt))),
+    ("COPY", 2..=ANY_NUMBER, KeysAt::FirstTwo, Write(strings::copy)),
+    (
+        "EXPIRE",
+        2..=ANY_NUMBER,
+        KeysAt::First,
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::Ex)),
+    ),
+    (
+        "PEXPIRE",
+        2..=ANY_NUMBER,
+        KeysAt::First,
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::Px)),
+    ),
+    (
+        "EXPIREAT",
+        2..=ANY_NUMBER,
+        KeysAt::First,
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::ExAt)),
+    ),
     (
         "PEXPIREAT",
-        2..=ANY,
+        2..=ANY_NUMBER,
         KeysAt::First,
-        Write(|draft, command| strings::expire(draft, command, Unit::PxAt)),
+        Write(|draft, command| strings::expire(draft, command, ExpiryUnit::PxAt)),
     ),
     ("PERSIST", 1..=1, KeysAt::First, Write(strings::persist)),
-    ("TTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::Ex))),
-    ("PTTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::Px))),
-    ("EXPIRETIME", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::ExAt))),
-    ("PEXPIRETIME", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, Unit::PxAt))),
+    ("TTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Ex))),
+    ("PTTL", 1..=1, KeysAt::First, Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::Px))),
+    (
+        "EXPIRETIME",
+        1..=1,
+        KeysAt::First,
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::ExAt)),
+    ),
+    (
+        "PEXPIRETIME",
+        1..=1,
+        KeysAt::First,
+        Read(|draft, command| strings::ttl(draft, command, ExpiryUnit::PxAt)),
+    ),
     ("PUBLISH", 2..=2, KeysAt::None, Write(channels::publish)),
-    ("EVAL", 2..=ANY, KeysAt::Counted, Kind::Eval),
-    ("EVAL_RO", 2..=ANY, KeysAt::Counted, Kind::Eval),
-    ("EVALSHA", 2..=ANY, KeysAt::Counted, Kind::Eval),
-    ("EVALSHA_RO", 2..=ANY, KeysAt::Counted, Kind::Eval),
-    ("SCRIPT", 1..=ANY, KeysAt::None, Kind::Script),
+    ("EVAL", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
+    ("EVAL_RO", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
+    ("EVALSHA", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
+    ("EVALSHA_RO", 2..=ANY_NUMBER, KeysAt::Counted, CommandKind::Eval),
+    ("SCRIPT", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Script),
     ("ECHO", 1..=1, KeysAt::None, Local(server_info::ping)),
     ("TIME", 0..=0, KeysAt::None, Local(expiry::time)),
-    ("COMMAND", 0..=ANY, KeysAt::None, Local(command_info::command)),
-    ("PING", 0..=1, KeysAt::None, Kind::Ping),
-    ("INFO", 0..=ANY, KeysAt::None, Kind::Info),
-    ("ROLE", 0..=0, KeysAt::None, Kind::Role),
-    ("SENTINEL", 1..=ANY, KeysAt::None, Kind::Sentinel),
-    ("SELECT", 1..=1, KeysAt::None, Kind::Select),
-    ("CONFIG", 1..=ANY, KeysAt::None, Kind::Config),
-    ("DBSIZE", 0..=0, KeysAt::None, Kind::Dbsize),
-    ("KEYS", 1..=1, KeysAt::None, Kind::Keys),
-    ("SCAN", 1..=ANY, KeysAt::None, Kind::Scan),
-    ("FLUSHDB", 0..=1, KeysAt::None, Kind::Flush),
-    ("FLUSHALL", 0..=1, KeysAt::None, Kind::Flush),
-    ("WATCH", 1..=ANY, KeysAt::All, Kind::Watch),
-    ("UNWATCH", 0..=0, KeysAt::None, Kind::Unwatch),
-    ("MULTI", 0..=0, KeysAt::None, Kind::Multi),
+    ("COMMAND", 0..=ANY_NUMBER, KeysAt::None, Local(command_info::command)),
+    ("PING", 0..=1, KeysAt::None, CommandKind::Ping),
+    ("INFO", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Info),
+    ("ROLE", 0..=0, KeysAt::None, CommandKind::Role),
+    ("SENTINEL", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Sentinel),
+    ("SELECT", 1..=1, KeysAt::None, CommandKind::Select),
+    ("CONFIG", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Config),
+    ("DBSIZE", 0..=0, KeysAt::None, CommandKind::Dbsize),
+    ("KEYS", 1..=1, KeysAt::None, CommandKind::Keys),
+    ("SCAN", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Scan),
+    ("FLUSHDB", 0..=1, KeysAt::None, CommandKind::Flush),
+    ("FLUSHALL", 0..=1, KeysAt::None, CommandKind::Flush),
+    ("WATCH", 1..=ANY_NUMBER, KeysAt::All, CommandKind::Watch),
+    ("UNWATCH", 0..=0, KeysAt::None, CommandKind::Unwatch),
+    ("MULTI", 0..=0, KeysAt::None, CommandKind::Multi),
     // With arguments it is refused by its handler, which also ends the transaction.
-    ("EXEC", 0..=ANY, KeysAt::None, Kind::Exec),
-    ("DISCARD", 0..=0, KeysAt::None, Kind::Discard),
-    ("SUBSCRIBE", 1..=ANY, KeysAt::None, Kind::Subscribe(Topic::Channel)),
-    ("PSUBSCRIBE", 1..=ANY, KeysAt::None, Kind::Subscribe(Topic::Pattern)),
-    ("UNSUBSCRIBE", 0..=ANY, KeysAt::None, Kind::Unsubscribe(Topic::Channel)),
-    ("PUNSUBSCRIBE", 0..=ANY, KeysAt::None, Kind::Unsubscribe(Topic::Pattern)),
-    ("AUTH", 1..=2, KeysAt::None, Kind::Auth),
-    ("HELLO", 0..=ANY, KeysAt::None, Kind::Hello),
-    ("CLIENT", 1..=ANY, KeysAt::None, Kind::Client),
-    ("RESET", 0..=0, KeysAt::None, Kind::Reset),
-    ("QUIT", 0..=ANY, KeysAt::None, Kind::Quit),
+    ("EXEC", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Exec),
+    ("DISCARD", 0..=0, KeysAt::None, CommandKind::Discard),
+    ("SUBSCRIBE", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Subscribe(TopicKind::Channel)),
+    ("PSUBSCRIBE", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Subscribe(TopicKind::Pattern)),
+    ("UNSUBSCRIBE", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Unsubscribe(TopicKind::Channel)),
+    ("PUNSUBSCRIBE", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Unsubscribe(TopicKind::Pattern)),
+    ("AUTH", 1..=2, KeysAt::None, CommandKind::Auth),
+    ("HELLO", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Hello),
+    ("CLIENT", 1..=ANY_NUMBER, KeysAt::None, CommandKind::Client),
+    ("RESET", 0..=0, KeysAt::None, CommandKind::Reset),
+    ("QUIT", 0..=ANY_NUMBER, KeysAt::None, CommandKind::Quit),
 ];
 
 /// The row of an upper-case name.
-pub(super) fn row(name: &str) -> Option<&'static Row> {
-    static BY_NAME: LazyLock<HashMap<&str, &Row>> =
-        LazyLock::new(|| TABLE.iter().map(|row| (row.0, row)).collect());
+pub(super) fn row(name: &str) -> Option<&'static CommandSpec> {
+    static BY_NAME: LazyLock<HashMap<&str, &CommandSpec>> =
+        LazyLock::new(|| COMMAND_TABLE.iter().map(|row| (row.0, row)).collect());
     BY_NAME.get(name).copied()
 }
 
-impl Kind {
+impl CommandKind {
     /// Whether the command is evaluated on a draft, and so can share a transaction with others.
     pub(super) fn is_drafted(self) -> bool {
         matches!(self, Read(_) | Write(_) | Self::Eval)
@@ -181,14 +206,13 @@ impl Kind {
 }
 
 impl Command {
-    pub(super) fn of(words: Vec<Bytes>) -> Result<Self, Refusal> {
-        let mut words = words.into_iter();
-        let word = words.next().unwrap_or_default();
+    pub(super) fn of(args: Vec<Bytes>) -> Result<Self, ErrorReply> {
+        let mut args = args.into_iter();
+        let arg = args.next().unwrap_or_default();
         // Most clients send upper case, which needs no copy.
-        let known =
-            Some(&word).filter(|word| word.len() <= 16).and_then(|word| row(str::from_utf8(word).ok()?));
-        let (name, arity, keys, kind) = known.map_or_else(|| row_of_any_case(&word), Ok)?;
-        let command = Self { name, args: words.collect(), kind: *kind, keys: *keys };
+        let known = Some(&arg).filter(|arg| arg.len() <= 16).and_then(|arg| row(str::from_utf8(arg).ok()?));
+        let (name, arity, keys, kind) = known.map_or_else(|| row_of_any_case(&arg), Ok)?;
+        let command = Self { name, args: args.collect(), kind: *kind, keys: *keys };
         if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.miscounted()) }
     }
 
@@ -198,12 +222,12 @@ impl Command {
     }
 
     /// The first arguments, and the rest.
-    pub(super) fn first<const N: usize>(&self) -> Result<(&[Bytes; N], &[Bytes]), Refusal> {
+    pub(super) fn first<const N: usize>(&self) -> Result<(&[Bytes; N], &[Bytes]), ErrorReply> {
         self.args.split_first_chunk().ok_or_else(|| self.miscounted())
     }
 
     /// The arguments that are keys.
-    pub(super) fn keys(&self) -> Result<Vec<Bytes>, Refusal> {
+    pub(super) fn keys(&self) -> Result<Vec<Bytes>, ErrorReply> {
         let args = self.args.iter().cloned();
         Ok(match self.keys {
             KeysAt::None => Vec::new(),
@@ -221,24 +245,24 @@ impl Command {
         })
     }
 
-    pub(super) fn miscounted(&self) -> Refusal {
+    pub(super) fn miscounted(&self) -> ErrorReply {
         refusal(format!("wrong number of arguments for '{}' command", self.name.to_lowercase()))
     }
 
     /// The command's approximate memory usage in bytes.
     pub(super) fn memory(&self) -> usize {
-        size_of::<Self>() + self.args.iter().map(|word| WORD_BYTES + word.len()).sum::<usize>()
+        size_of::<Self>() + self.args.iter().map(|arg| WORD_BYTES + arg.len()).sum::<usize>()
     }
 }
 
-fn row_of_any_case(word: &[u8]) -> Result<&'static Row, Refusal> {
-    let name = upper(word);
+fn row_of_any_case(arg: &[u8]) -> Result<&'static CommandSpec, ErrorReply> {
+    let name = upper(arg);
     // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
     let name = if name == "POST" || name == "HOST:" { "QUIT" } else { &name };
     row(name).ok_or_else(|| unknown(name))
 }
 
-fn unknown(name: &str) -> Refusal {
+fn unknown(name: &str) -> ErrorReply {
     let why = match name {
         "FCALL" | "FUNCTION" => "raftmap has no functions, use EVAL",
         _ => "raftmap holds strings",

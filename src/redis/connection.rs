@@ -11,18 +11,18 @@ use bytes::{Buf, BytesMut};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::LOGIN;
-use super::connection_limit::Place;
+use super::LOGIN_TIMEOUT;
+use super::connection_limit::ConnectionPermit;
 use super::resp::Parser;
 use super::session::Session;
 
 const READ_BYTES: usize = 16 << 10;
 /// An output buffer of up to this size is used again.
-const OUTPUT_KEPT: usize = 1 << 10;
+const OUTPUT_CAPACITY_KEPT: usize = 1 << 10;
 /// How long a client has to read one batch of replies before the next batch is produced.
-const READER_PAUSE: Duration = Duration::from_millis(50);
+const CLIENT_READ_GRACE: Duration = Duration::from_millis(50);
 /// How long replies are held back while the rest of a pipeline is refused.
-const REFUSING_MAX: Duration = Duration::from_millis(100);
+const HOLD_REPLIES_MAX: Duration = Duration::from_millis(100);
 /// How long a closing connection waits for the client to read its last replies.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a closed connection discards what the client still sends.
@@ -36,27 +36,27 @@ impl<S: AsyncRead + AsyncWrite + Send> Stream for S {}
 pub(super) async fn serve(
     stream: Pin<Box<dyn Stream>>,
     mut session: Session,
-    mut place: Place,
+    mut permit: ConnectionPermit,
     cut_off: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut cut_off = pin!(cut_off);
     let (mut reader, mut writer) = tokio::io::split(stream);
     let (mut parser, mut input, mut unsent) = (Parser::default(), BytesMut::new(), false);
-    let (mut login_ends, mut has_more) = (Instant::now() + LOGIN, false);
+    let (mut login_ends, mut has_more) = (Instant::now() + LOGIN_TIMEOUT, false);
     while session.is_open() {
         input.reserve(READ_BYTES);
         unsent |= !session.output.is_empty();
-        let (is_in, is_subscribed) = (session.is_in(), !session.subscriptions.is_empty());
-        if is_in && !place.log_in() {
+        let (is_authenticated, is_subscribed) = (session.is_in(), !session.subscriptions.is_empty());
+        if is_authenticated && !permit.log_in() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
         }
 
         // A timer is made only where its branch is enabled.
-        let pause = if unsent { READER_PAUSE } else { Duration::ZERO };
+        let pause = if unsent { CLIENT_READ_GRACE } else { Duration::ZERO };
         tokio::select! {
             biased;
-            () = async move { sleep_until(login_ends).await }, if !is_in => break,
+            () = async move { sleep_until(login_ends).await }, if !is_authenticated => break,
             sent = poll_fn(|context| send(context, &mut writer, &mut session.output)), if unsent => {
                 sent?;
                 unsent = false;
@@ -71,9 +71,9 @@ pub(super) async fn serve(
             },
             event = session.subscriptions.next(), if is_subscribed => session.announce(event),
         }
-        if is_in && !session.is_in() {
+        if is_authenticated && !session.is_in() {
             // `RESET` logs the client out, and the login timeout then applies again.
-            login_ends = Instant::now() + LOGIN;
+            login_ends = Instant::now() + LOGIN_TIMEOUT;
         }
     }
     let close = async {
@@ -101,7 +101,7 @@ async fn take(
         return Ok(has_more);
     }
     // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
-    let flush_at = Instant::now() + REFUSING_MAX;
+    let flush_at = Instant::now() + HOLD_REPLIES_MAX;
     while session.is_open() && session.is_late() {
         if Instant::now() > flush_at {
             return Ok(true);
@@ -129,7 +129,7 @@ fn send(
         }
     }
     // Frees the buffer if a large reply has grown it.
-    if output.try_reclaim(OUTPUT_KEPT + 1) {
+    if output.try_reclaim(OUTPUT_CAPACITY_KEPT + 1) {
         *output = BytesMut::new();
     }
     Pin::new(writer).poll_flush(context)

@@ -16,35 +16,35 @@ const CLIENTS_MAX: usize = 1_024;
 /// A quarter of the file descriptors, and at least this many, are reserved for the rest of the process.
 const RESERVE_MIN: u64 = 64;
 /// The minimum interval between warnings.
-const QUIET: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The connections of one listener.
-pub(super) struct Places {
+pub(super) struct ConnectionLimiter {
     /// The most concurrent connections, authenticated or not.
     pub(super) connections_max: usize,
     /// Below `connections_max`, so that a new connection can always be told why it is refused.
     clients_max: usize,
-    taken: Mutex<Taken>,
+    taken: Mutex<ConnectionCounts>,
 }
 
 #[derive(Default)]
-struct Taken {
+struct ConnectionCounts {
     clients: usize,
     /// Connections that have not logged in, oldest first.
-    strangers: BTreeMap<i64, Arc<Notify>>,
+    unauthenticated: BTreeMap<i64, Arc<Notify>>,
     warned: Option<Instant>,
 }
 
 /// One connection's slot, released on drop.
-pub(super) struct Place {
-    places: Arc<Places>,
+pub(super) struct ConnectionPermit {
+    limiter: Arc<ConnectionLimiter>,
     id: i64,
     is_client: bool,
     /// Notified when the connection must make room.
     pub(super) evicted: Arc<Notify>,
 }
 
-impl Places {
+impl ConnectionLimiter {
     /// Derives the limits from the process's limit on open files.
     pub(super) fn new() -> Self {
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -60,57 +60,57 @@ impl Places {
     }
 
     /// Takes a slot for a newly accepted connection. Ids must increase.
-    pub(super) fn take(self: &Arc<Self>, id: i64) -> Place {
+    pub(super) fn take(self: &Arc<Self>, id: i64) -> ConnectionPermit {
         let evicted = Arc::new(Notify::new());
-        self.taken().strangers.insert(id, evicted.clone());
-        Place { places: self.clone(), id, is_client: false, evicted }
+        self.taken().unauthenticated.insert(id, evicted.clone());
+        ConnectionPermit { limiter: self.clone(), id, is_client: false, evicted }
     }
 
     /// Closes the oldest connection that has not logged in.
     pub(super) fn evict(&self) {
         let mut taken = self.taken();
-        if let Some((_, evicted)) = taken.strangers.pop_first() {
+        if let Some((_, evicted)) = taken.unauthenticated.pop_first() {
             evicted.notify_one();
             taken.warn("too many Redis connections have not logged in: the oldest are closed");
         }
     }
 
-    fn taken(&self) -> MutexGuard<'_, Taken> {
+    fn taken(&self) -> MutexGuard<'_, ConnectionCounts> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Taken {
+impl ConnectionCounts {
     fn warn(&mut self, what: &str) {
-        if self.warned.is_none_or(|at| at.elapsed() >= QUIET) {
+        if self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
             tracing::warn!(clients = self.clients, "{what}");
         }
     }
 }
 
-impl Place {
+impl ConnectionPermit {
     /// Counts the connection as an authenticated client. Returns `false` if the client limit is reached.
     pub(super) fn log_in(&mut self) -> bool {
         if self.is_client {
             return true;
         }
-        let mut taken = self.places.taken();
-        if taken.clients >= self.places.clients_max {
+        let mut taken = self.limiter.taken();
+        if taken.clients >= self.limiter.clients_max {
             taken.warn("the limit of Redis clients is reached: new ones are refused");
             return false;
         }
-        taken.strangers.remove(&self.id);
+        taken.unauthenticated.remove(&self.id);
         taken.clients += 1;
         self.is_client = true;
         true
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.places.taken();
-        taken.strangers.remove(&self.id);
+        let mut taken = self.limiter.taken();
+        taken.unauthenticated.remove(&self.id);
         taken.clients -= usize::from(self.is_client);
     }
 }

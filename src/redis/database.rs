@@ -5,7 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::ListenError;
-use super::channels::{self, Audience};
+use super::channels::{self, SubscriberCounts};
 
 const DATABASES_MAX: usize = 16;
 const PREFIX_BYTES_MAX: usize = 256;
@@ -16,7 +16,7 @@ pub(super) struct Database {
     pub(super) prefix: Bytes,
     /// The key of published messages, with its prefix. It is the same for all databases, as channels are.
     pub(super) messages: Bytes,
-    pub(super) audience: Arc<Audience>,
+    pub(super) subscriber_counts: Arc<SubscriberCounts>,
 }
 
 impl Database {
@@ -24,13 +24,14 @@ impl Database {
     pub(super) fn all(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
         check(prefixes).map_err(|why| ListenError::Prefixes { why })?;
         let whole = [String::new()];
-        let (prefixes, audience) = (if prefixes.is_empty() { &whole } else { prefixes }, Arc::default());
-        let messages = Bytes::from([prefixes[0].as_bytes(), channels::KEY].concat());
+        let (prefixes, subscriber_counts) =
+            (if prefixes.is_empty() { &whole } else { prefixes }, Arc::default());
+        let messages = Bytes::from([prefixes[0].as_bytes(), channels::MESSAGES_KEY].concat());
         let database = |(number, prefix): (usize, &String)| Self {
             number,
             prefix: prefix.clone().into(),
             messages: messages.clone(),
-            audience: Arc::clone(&audience),
+            subscriber_counts: Arc::clone(&subscriber_counts),
         };
         Ok(prefixes.iter().enumerate().map(database).collect())
     }

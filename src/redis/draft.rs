@@ -10,24 +10,24 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use super::channels;
-use super::commands::{Command, Kind};
+use super::commands::{Command, CommandKind};
 use super::database::Database;
 use super::handlers::server_info;
 use super::reply::{OK, Reply};
 use crate::{Condition, Error, Transaction, WithTtl};
 
 /// The most bytes that the commands of one draft may read and write in total.
-const HANDLED_MAX: usize = 16 << 20;
+const HANDLED_BYTES_MAX: usize = 16 << 20;
 
 /// [`Draft::run`], or a function that also runs scripts.
-pub(super) type Evaluate<'a> = dyn FnMut(&mut Draft, &Command) -> crate::Result<Reply> + 'a;
+pub(super) type EvaluateFn<'a> = dyn FnMut(&mut Draft, &Command) -> crate::Result<Reply> + 'a;
 
-/// The TTL of a written value. `AsItIs` keeps the key's current TTL.
+/// The TTL of a written value. `Unchanged` keeps the key's current TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Life {
+pub(super) enum NewTtl {
     Forever,
     For(Duration),
-    AsItIs,
+    Unchanged,
 }
 
 /// The keys read so far, and the pending writes.
@@ -36,45 +36,48 @@ pub(super) struct Draft {
     pub(super) database: Arc<Database>,
     read: Arc<BTreeMap<Bytes, Option<WithTtl>>>,
     /// `None`: removed.
-    written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
+    written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
     /// Encoded messages.
     published: Vec<Bytes>,
     /// Keys that were accessed but not read yet. While there are any, the draft's results are invalid.
-    pub(super) lacks: BTreeSet<Bytes>,
+    pub(super) missing_keys: BTreeSet<Bytes>,
     handled: usize,
 }
 
 /// A draft's pending writes at one moment.
 pub(super) struct Savepoint {
-    written: BTreeMap<Bytes, Option<(Bytes, Life)>>,
+    written: BTreeMap<Bytes, Option<(Bytes, NewTtl)>>,
     published: usize,
 }
 
 impl Draft {
     pub(super) fn new(database: Arc<Database>, read: BTreeMap<Bytes, Option<WithTtl>>) -> Self {
-        let (written, published, lacks) = Default::default();
-        Self { database, read: read.into(), written, published, lacks, handled: 0 }
+        let (written, published, missing_keys) = Default::default();
+        Self { database, read: read.into(), written, published, missing_keys, handled: 0 }
     }
 
     /// A copy for the commands of another client, which have their own limit.
     pub(super) fn continued(&self) -> Self {
         let written = self.written.clone();
         let (database, read, published) = (self.database.clone(), self.read.clone(), self.published.clone());
-        Self { database, read, written, published, lacks: BTreeSet::new(), handled: 0 }
+        Self { database, read, written, published, missing_keys: BTreeSet::new(), handled: 0 }
     }
 
     /// Evaluates a command that is not a script.
     pub(super) fn run(&mut self, command: &Command) -> crate::Result<Reply> {
         let outcome = match command.kind {
-            Kind::Read(run) | Kind::Write(run) => run(self, command),
-            Kind::Local(run) => run(command),
-            Kind::Ping => server_info::ping(command),
+            CommandKind::Read(run) | CommandKind::Write(run) => run(self, command),
+            CommandKind::Local(run) => run(command),
+            CommandKind::Ping => server_info::ping(command),
             // The session answers a transaction's other commands, after the commit.
             _ => Ok(OK),
         };
         // The replies of `COMMAND` are large, and come from no key.
-        let unread =
-            if let (Kind::Local(_), Ok(reply)) = (command.kind, &outcome) { reply.memory() } else { 0 };
+        let unread = if let (CommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
+            reply.memory()
+        } else {
+            0
+        };
         self.charge(unread).map(|()| outcome.into())
     }
 
@@ -82,7 +85,7 @@ impl Draft {
     pub(super) fn charge(&mut self, bytes: usize) -> crate::Result<()> {
         self.handled += bytes;
         match self.handled {
-            ..=HANDLED_MAX => Ok(()),
+            ..=HANDLED_BYTES_MAX => Ok(()),
             _ => Err(Error::TooLarge(
                 "these commands read, write or match patterns on more than 16 MiB".into(),
             )),
@@ -92,14 +95,14 @@ impl Draft {
     fn stored(&mut self, key: &Bytes) -> Option<&WithTtl> {
         let found = self.read.get(key);
         if found.is_none() {
-            self.lacks.insert(key.clone());
+            self.missing_keys.insert(key.clone());
         }
         found?.as_ref()
     }
 
     /// The version that was read; 0: absent.
     pub(super) fn version(&mut self, key: &Bytes) -> u64 {
-        self.stored(key).map_or(0, |living| living.found.version)
+        self.stored(key).map_or(0, |stored| stored.found.version)
     }
 
     pub(super) fn get(&mut self, key: &Bytes) -> Option<Bytes> {
@@ -114,19 +117,19 @@ impl Draft {
     /// A key's remaining TTL, or `None` if the key has no TTL or is absent.
     pub(super) fn left(&mut self, key: &Bytes) -> Option<Duration> {
         match self.written.get(key) {
-            Some(None | Some((_, Life::Forever))) => None,
-            Some(Some((_, Life::For(left)))) => Some(*left),
+            Some(None | Some((_, NewTtl::Forever))) => None,
+            Some(Some((_, NewTtl::For(left)))) => Some(*left),
             // An expired key exists until a log entry removes it, so report at least 1 ms.
-            Some(Some((_, Life::AsItIs))) | None => {
+            Some(Some((_, NewTtl::Unchanged))) | None => {
                 Some(self.stored(key)?.left?.max(Duration::from_millis(1)))
             }
         }
     }
 
-    pub(super) fn set(&mut self, key: &Bytes, value: Bytes, ttl: Life) {
+    pub(super) fn set(&mut self, key: &Bytes, value: Bytes, ttl: NewTtl) {
         let ttl = match (ttl, self.written.get(key)) {
-            (Life::For(Duration::ZERO), _) => return drop(self.remove(key)),
-            (Life::AsItIs, Some(before)) => before.as_ref().map_or(Life::Forever, |(_, ttl)| *ttl),
+            (NewTtl::For(Duration::ZERO), _) => return drop(self.remove(key)),
+            (NewTtl::Unchanged, Some(before)) => before.as_ref().map_or(NewTtl::Forever, |(_, ttl)| *ttl),
             (ttl, _) => ttl,
         };
         self.handled += value.len();
@@ -175,23 +178,23 @@ impl Draft {
             return Err(Error::TooLarge("a key cannot be empty".into()));
         }
         let database = &self.database;
-        if database.number == 0 && self.written.contains_key(channels::KEY) {
+        if database.number == 0 && self.written.contains_key(channels::MESSAGES_KEY) {
             return Err(Error::TooLarge("the key __raftmap__:published is reserved for PUBLISH".into()));
         }
         let at = |(key, found): (&Bytes, &Option<WithTtl>)| {
-            Condition::at(database.full_key(key), found.as_ref().map_or(0, |living| living.found.version))
+            Condition::at(database.full_key(key), found.as_ref().map_or(0, |stored| stored.found.version))
         };
         let unchanged = self.read.iter().map(at).fold(Transaction::new(), Transaction::when);
         let written = self.written.into_iter().map(|(key, written)| (database.full_key(&key), written));
         let all = written.fold(unchanged, |all, (key, written)| match written {
             None => all.delete(key),
-            Some((value, Life::Forever)) => all.put(key, value),
-            Some((value, Life::For(ttl))) => all.put_for(key, value, ttl),
-            Some((value, Life::AsItIs)) => all.replace(key, value),
+            Some((value, NewTtl::Forever)) => all.put(key, value),
+            Some((value, NewTtl::For(ttl))) => all.put_for(key, value, ttl),
+            Some((value, NewTtl::Unchanged)) => all.replace(key, value),
         });
         Ok(match self.published.is_empty() {
             true => all,
-            false => all.put_for(&database.messages, self.published.concat(), channels::TTL),
+            false => all.put_for(&database.messages, self.published.concat(), channels::MESSAGES_TTL),
         })
     }
 }

@@ -8,20 +8,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::channels::{self, Audience, Topic};
+use super::channels::{self, SubscriberCounts, TopicKind};
 use super::glob::Glob;
-use super::reply::{Refusal, Reply, refusal};
+use super::reply::{ErrorReply, Reply, refusal};
 use crate::{Change, Clerk, Event, Keys, Watch};
 
-const BY_KEY: &[u8] = b"__keyspace@0__:";
-const BY_EVENT: &[u8] = b"__keyevent@0__:";
+const KEYSPACE_CHANNEL_PREFIX: &[u8] = b"__keyspace@0__:";
+const KEYEVENT_CHANNEL_PREFIX: &[u8] = b"__keyevent@0__:";
 /// The most channels and patterns per connection.
 const TOPICS_MAX: usize = 1_024;
 
 /// The subscriptions of one connection.
 pub(super) struct Subscriptions {
-    topics: BTreeMap<(Topic, Bytes), Subscription>,
-    audience: Arc<Audience>,
+    topics: BTreeMap<(TopicKind, Bytes), Subscription>,
+    subscriber_counts: Arc<SubscriberCounts>,
     /// Pinned to the cluster whose log the indexes belong to, while there are subscriptions.
     clerk: Option<Clerk>,
     /// Each watch starts with the first subscription that needs it, and ends with the last subscription of all.
@@ -43,11 +43,11 @@ pub(super) struct Published {
 }
 
 /// A watch has a gap, or has ended.
-pub(super) struct Missed;
+pub(super) struct MissedMessages;
 
 impl Subscriptions {
-    pub(super) fn new(audience: Arc<Audience>) -> Self {
-        Self { topics: BTreeMap::new(), audience, clerk: None, events: None, messages: None }
+    pub(super) fn new(subscriber_counts: Arc<SubscriberCounts>) -> Self {
+        Self { topics: BTreeMap::new(), subscriber_counts, clerk: None, events: None, messages: None }
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -58,9 +58,9 @@ impl Subscriptions {
     pub(super) async fn add(
         &mut self,
         clerk: &Clerk,
-        topic: Topic,
+        topic: TopicKind,
         names: &[Bytes],
-    ) -> Result<Vec<Reply>, Refusal> {
+    ) -> Result<Vec<Reply>, ErrorReply> {
         if self.topics.len() + names.len() > TOPICS_MAX {
             return Err(refusal(format!("a connection has {TOPICS_MAX} subscriptions at most")));
         }
@@ -75,12 +75,12 @@ impl Subscriptions {
             events = Some(clerk.watch(Keys::prefix(""), after).await?);
         }
         if self.messages.is_none() && !names.iter().all(|name| channels::is_reserved(name)) {
-            self.messages = Some(clerk.watch(Keys::prefix(channels::KEY), after).await?);
+            self.messages = Some(clerk.watch(Keys::prefix(channels::MESSAGES_KEY), after).await?);
         }
         (self.events, self.clerk) = (self.events.take().or(events), Some(clerk));
         let add = |(name, pattern): (&Bytes, Glob)| {
             self.topics.entry((topic, name.clone())).or_insert_with(|| {
-                self.audience.join((topic, name.clone()));
+                self.subscriber_counts.join((topic, name.clone()));
                 Subscription { pattern, after: after.unwrap_or(0) }
             });
             self.confirmation(topic, "subscribe", Some(name.clone()))
@@ -95,7 +95,7 @@ impl Subscriptions {
     }
 
     /// With no names, removes all subscriptions of this kind. What they have not been given yet is lost.
-    pub(super) fn remove(&mut self, topic: Topic, mut names: Vec<Bytes>) -> Vec<Reply> {
+    pub(super) fn remove(&mut self, topic: TopicKind, mut names: Vec<Bytes>) -> Vec<Reply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
         }
@@ -104,7 +104,7 @@ impl Subscriptions {
         }
         let remove = |name: Bytes| {
             if self.topics.remove(&(topic, name.clone())).is_some() {
-                self.audience.leave((topic, name.clone()));
+                self.subscriber_counts.leave((topic, name.clone()));
             }
             if self.topics.is_empty() {
                 (self.clerk, self.events, self.messages) = (None, None, None);
@@ -114,13 +114,13 @@ impl Subscriptions {
         names.into_iter().map(remove).collect()
     }
 
-    fn confirmation(&self, topic: Topic, verb: &str, name: Option<Bytes>) -> Reply {
-        let verb = if topic == Topic::Pattern { format!("p{verb}") } else { verb.into() };
+    fn confirmation(&self, topic: TopicKind, verb: &str, name: Option<Bytes>) -> Reply {
+        let verb = if topic == TopicKind::Pattern { format!("p{verb}") } else { verb.into() };
         Reply::Push(vec![Reply::text(verb), Reply::value(name), Reply::count(self.topics.len())])
     }
 
     /// The next log entry that has published anything. Never returns without subscriptions.
-    pub(super) async fn next(&mut self) -> Result<Published, Missed> {
+    pub(super) async fn next(&mut self) -> Result<Published, MissedMessages> {
         tokio::select! {
             event = next_of(&mut self.events) => published(event, keyspace_events),
             event = next_of(&mut self.messages) => published(event, messages),
@@ -128,8 +128,9 @@ impl Subscriptions {
     }
 
     /// As [`next`](Self::next), up to a log index.
-    pub(super) async fn next_until(&mut self, index: u64) -> Result<Option<Published>, Missed> {
-        for (watch, decode) in [(&mut self.events, keyspace_events as Decode), (&mut self.messages, messages)]
+    pub(super) async fn next_until(&mut self, index: u64) -> Result<Option<Published>, MissedMessages> {
+        for (watch, decode) in
+            [(&mut self.events, keyspace_events as DecodeFn), (&mut self.messages, messages)]
         {
             if let Some(watch) = watch
                 && let Some(event) = watch.next_until(index).await.transpose()
@@ -142,14 +143,14 @@ impl Subscriptions {
 
     /// One push for each subscription that matches the channel, and that began before the entry at `index`.
     pub(super) fn pushes(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
-        let push = |((topic, own), Subscription { pattern, .. }): (&(Topic, Bytes), &Subscription)| {
+        let push = |((topic, own), Subscription { pattern, .. }): (&(TopicKind, Bytes), &Subscription)| {
             let head = match topic {
-                Topic::Channel if own == channel => vec!["message".into()],
-                Topic::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
-                Topic::Channel | Topic::Pattern => return None,
+                TopicKind::Channel if own == channel => vec!["message".into()],
+                TopicKind::Pattern if pattern.matches(channel) => vec!["pmessage".into(), own.clone()],
+                TopicKind::Channel | TopicKind::Pattern => return None,
             };
-            let words = head.into_iter().chain([channel.clone(), payload.clone()]);
-            Some(Reply::Push(words.map(Reply::Bulk).collect()))
+            let args = head.into_iter().chain([channel.clone(), payload.clone()]);
+            Some(Reply::Push(args.map(Reply::Bulk).collect()))
         };
         self.topics.iter().filter(|(_, subscription)| subscription.after < index).filter_map(push).collect()
     }
@@ -157,7 +158,7 @@ impl Subscriptions {
 
 impl Drop for Subscriptions {
     fn drop(&mut self) {
-        std::mem::take(&mut self.topics).into_keys().for_each(|topic| self.audience.leave(topic));
+        std::mem::take(&mut self.topics).into_keys().for_each(|topic| self.subscriber_counts.leave(topic));
     }
 }
 
@@ -167,25 +168,25 @@ async fn next_of(watch: &mut Option<Watch>) -> crate::Result<Event> {
 }
 
 /// The channels and payloads that one watch finds in a change.
-type Decode = fn(&Change) -> Vec<[Bytes; 2]>;
+type DecodeFn = fn(&Change) -> Vec<[Bytes; 2]>;
 
-fn published(event: crate::Result<Event>, decode: Decode) -> Result<Published, Missed> {
+fn published(event: crate::Result<Event>, decode: DecodeFn) -> Result<Published, MissedMessages> {
     match event {
         Ok(Event::Changes { index, changes }) => {
             Ok(Published { index, messages: changes.iter().flat_map(decode).collect() })
         }
-        Ok(Event::Gap { .. }) | Err(_) => Err(Missed),
+        Ok(Event::Gap { .. }) | Err(_) => Err(MissedMessages),
     }
 }
 
 fn messages(change: &Change) -> Vec<[Bytes; 2]> {
-    let stored = change.now.iter().filter(|_| change.key == channels::KEY);
+    let stored = change.now.iter().filter(|_| change.key == channels::MESSAGES_KEY);
     stored.flat_map(|now| channels::decode(&now.value)).collect()
 }
 
 /// Two for each change, except of the key that carries messages.
 fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
-    if change.key == channels::KEY {
+    if change.key == channels::MESSAGES_KEY {
         return Vec::new();
     }
     let event = Bytes::from(match change.now {
@@ -193,20 +194,20 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         None if change.expired => "expired",
         None => "del",
     });
-    [(BY_KEY, &change.key, &event), (BY_EVENT, &event, &change.key)]
+    [(KEYSPACE_CHANNEL_PREFIX, &change.key, &event), (KEYEVENT_CHANNEL_PREFIX, &event, &change.key)]
         .map(|(family, name, payload)| [[family, name].concat().into(), payload.clone()])
         .into()
 }
 
-fn gets_events(topic: Topic, name: &[u8], pattern: &Glob) -> bool {
+fn gets_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
     let fits = |family: &[u8]| {
-        name.starts_with(family) || topic == Topic::Pattern && family.starts_with(pattern.prefix())
+        name.starts_with(family) || topic == TopicKind::Pattern && family.starts_with(pattern.prefix())
     };
-    fits(BY_KEY) || fits(BY_EVENT)
+    fits(KEYSPACE_CHANNEL_PREFIX) || fits(KEYEVENT_CHANNEL_PREFIX)
 }
 
 /// Rejects a channel or pattern that can never receive a message.
-fn checked(topic: Topic, name: &Bytes) -> Result<Glob, Refusal> {
+fn checked(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
     match !channels::is_reserved(name) || gets_events(topic, name, &pattern) {
         true => Ok(pattern),

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::reply::{Refusal, refusal};
+use super::reply::{ErrorReply, refusal};
 
 /// The longest pattern. Matching takes up to pattern length times key length steps.
 const BYTES_MAX: usize = 1_024;
@@ -11,7 +11,7 @@ const BYTES_MAX: usize = 1_024;
 pub(super) struct Glob(Bytes);
 
 impl Glob {
-    pub(super) fn new(pattern: &Bytes) -> Result<Self, Refusal> {
+    pub(super) fn new(pattern: &Bytes) -> Result<Self, ErrorReply> {
         match pattern.len() {
             ..=BYTES_MAX => Ok(Self(pattern.clone())),
             _ => Err(refusal(format!("a pattern has {BYTES_MAX} bytes at most"))),

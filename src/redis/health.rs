@@ -8,29 +8,29 @@ use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
-use super::channels::Audience;
+use super::channels::SubscriberCounts;
 use crate::{Clerk, Error};
 
 /// How long a confirmation is reused, so that most `PING`s need no round of heartbeats.
-const FRESH: Duration = Duration::from_millis(250);
+const CONFIRMATION_REUSED_FOR: Duration = Duration::from_millis(250);
 /// The time between checks while there are subscribers, who send nothing that could time out.
-const CHECK_PAUSE: Duration = Duration::from_secs(1);
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) struct Health {
+pub(super) struct QuorumHealth {
     clerk: Clerk,
     /// When the latest successful check began.
     confirmed: Mutex<Option<Instant>>,
-    doubted: Notify,
+    check_requested: Notify,
     /// When the latest checks began that found this member cut off.
     cut_off: watch::Sender<Option<Instant>>,
 }
 
-impl Health {
+impl QuorumHealth {
     pub(super) fn new(clerk: &Clerk) -> Self {
         Self {
             clerk: clerk.clone(),
             confirmed: Mutex::default(),
-            doubted: Notify::new(),
+            check_requested: Notify::new(),
             cut_off: watch::Sender::new(None),
         }
     }
@@ -39,7 +39,7 @@ impl Health {
     pub(super) async fn confirm(&self, end: Instant) -> crate::Result<()> {
         let confirmed = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
-        if confirmed().is_none_or(|at| now > at + FRESH) {
+        if confirmed().is_none_or(|at| now > at + CONFIRMATION_REUSED_FOR) {
             self.clerk.with_deadline(end - now).read_index().await?;
             *confirmed() = Some(now);
         }
@@ -48,15 +48,15 @@ impl Health {
 
     /// Has [`guard`](Self::guard) check the quorum.
     pub(super) fn doubt(&self) {
-        self.doubted.notify_one();
+        self.check_requested.notify_one();
     }
 
     /// Checks the quorum when it is in doubt, and regularly while there are subscribers. Each check may take `deadline`.
-    pub(super) async fn guard(&self, audience: &Audience, deadline: Duration) -> Infallible {
+    pub(super) async fn guard(&self, subscriber_counts: &SubscriberCounts, deadline: Duration) -> Infallible {
         loop {
-            match audience.is_empty() {
-                true => self.doubted.notified().await,
-                false => drop(timeout(CHECK_PAUSE, self.doubted.notified()).await),
+            match subscriber_counts.is_empty() {
+                true => self.check_requested.notified().await,
+                false => drop(timeout(QUORUM_CHECK_INTERVAL, self.check_requested.notified()).await),
             }
             let begun = Instant::now();
             // Twice, because one check also fails if this process has stalled.

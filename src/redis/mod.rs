@@ -71,23 +71,23 @@ use raftmap_net::identity::tcp::keep_alive;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{JoinHandle, JoinSet};
 
-use self::connection_limit::{Place, Places};
+use self::connection_limit::{ConnectionLimiter, ConnectionPermit};
 use self::database::Database;
 use self::handlers::cursors::Cursors;
 use self::handlers::sentinel::Endpoint;
-use self::health::Health;
+use self::health::QuorumHealth;
 #[cfg(not(feature = "redis-scripts"))]
 use self::no_scripts::Scripts;
-use self::options::Access;
+use self::options::AccessControl;
 pub use self::options::{ListenError, Options};
 #[cfg(feature = "redis-scripts")]
 use self::scripts::Scripts;
 use self::session::Session;
-use self::store::Store;
+use self::store::DatabaseStore;
 use crate::Clerk;
 
 /// The timeout of the TLS handshake, and separately of authentication.
-const LOGIN: Duration = Duration::from_secs(10);
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The backoff after a failed `accept`, for example when file descriptors run out.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
@@ -104,11 +104,11 @@ pub struct Listener {
 
 /// What all connections share.
 struct Server {
-    access: Access,
+    access: AccessControl,
     /// One for each database; never empty.
-    stores: Vec<Store>,
+    stores: Vec<DatabaseStore>,
     cursors: Cursors,
-    health: Health,
+    health: QuorumHealth,
     advertised: Option<Endpoint>,
 }
 
@@ -123,10 +123,10 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     let server = Server {
         access: options.access()?,
         stores: databases
-            .map(|database| Store::new(clerk, database, scripts.clone(), options.deadline))
+            .map(|database| DatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
             .collect(),
         cursors: Cursors::new(),
-        health: Health::new(clerk),
+        health: QuorumHealth::new(clerk),
         advertised: options.advertise.as_ref().and_then(Endpoint::of),
     };
     let unbound = |source| ListenError::Bind { address: options.address, source };
@@ -136,7 +136,7 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     let task = tokio::spawn(async move {
         tokio::select! {
             () = accept(socket, server.clone()) => {}
-            never = server.health.guard(&server.stores[0].database.audience, deadline) => match never {},
+            never = server.health.guard(&server.stores[0].database.subscriber_counts, deadline) => match never {},
         }
     });
     Ok(Listener { address, task })
@@ -156,17 +156,17 @@ impl Drop for Listener {
 }
 
 async fn accept(socket: TcpListener, server: Arc<Server>) {
-    let (mut connections, places) = (JoinSet::new(), Arc::new(Places::new()));
+    let (mut connections, limiter) = (JoinSet::new(), Arc::new(ConnectionLimiter::new()));
     for id in 1.. {
         let accepted = socket.accept().await;
         while connections.try_join_next().is_some() {}
         match accepted {
             Ok((stream, _)) => {
-                if connections.len() >= places.connections_max {
-                    places.evict();
+                if connections.len() >= limiter.connections_max {
+                    limiter.evict();
                     connections.join_next().await;
                 }
-                connections.spawn(serve(stream, server.clone(), id, places.take(id)));
+                connections.spawn(serve(stream, server.clone(), id, limiter.take(id)));
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a Redis connection");
@@ -176,18 +176,18 @@ async fn accept(socket: TcpListener, server: Arc<Server>) {
     }
 }
 
-async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, place: Place) {
-    let (evicted, opened) = (place.evicted.clone(), tokio::time::Instant::now());
+async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, permit: ConnectionPermit) {
+    let (evicted, opened) = (permit.evicted.clone(), tokio::time::Instant::now());
     let served = async {
         stream.set_nodelay(true)?;
         keep_alive(&stream)?;
         let own = server.advertised.clone().unwrap_or(stream.local_addr()?.into());
         let stream: Pin<Box<dyn connection::Stream>> = match &server.access.tls {
-            Some(tls) => Box::pin(tokio::time::timeout(LOGIN, tls.accept(stream)).await??),
+            Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
         let cut_off = server.health.cut_off_since(opened);
-        connection::serve(stream, Session::new(server.clone(), id, own), place, cut_off).await
+        connection::serve(stream, Session::new(server.clone(), id, own), permit, cut_off).await
     };
     let ended = tokio::select! {
         ended = served => ended,

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tokio::time::Instant;
 
 use super::Options;
-use super::draft::Evaluate;
+use super::draft::EvaluateFn;
 
 pub(super) enum Scripts {}
 
@@ -17,7 +17,7 @@ impl Scripts {
     pub(super) async fn interpret<T>(
         self: Arc<Self>,
         _: Instant,
-        _: impl FnOnce(&mut Evaluate<'_>) -> T,
+        _: impl FnOnce(&mut EvaluateFn<'_>) -> T,
     ) -> crate::Result<T> {
         match *self {}
     }

@@ -75,7 +75,7 @@ pub enum ListenError {
     },
 }
 
-pub(super) struct Access {
+pub(super) struct AccessControl {
     pub(super) tls: Option<TcpTls>,
     /// Hashes of the password as written in its file, and with whitespace trimmed. Hashes are compared in constant time.
     pub(super) password: Option<[blake3::Hash; 2]>,
@@ -104,7 +104,7 @@ impl Options {
         Database::all(&self.prefixes).and(self.access()).map(drop)
     }
 
-    pub(super) fn access(&self) -> Result<Access, ListenError> {
+    pub(super) fn access(&self) -> Result<AccessControl, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
         let read = |path: &Path| {
             password(path).map_err(|source| ListenError::Password { path: path.into(), source })
@@ -112,7 +112,7 @@ impl Options {
         let password = self.password_file.as_deref().map(read).transpose()?;
         let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
         match is_protected || is_loopback(self.address) {
-            true => Ok(Access { tls, password }),
+            true => Ok(AccessControl { tls, password }),
             false => Err(ListenError::Unprotected { address: self.address }),
         }
     }
@@ -122,7 +122,7 @@ fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let text = io::read_to_string(io::Read::take(std::fs::File::open(path)?, 4_096))?;
     match text.trim_start_matches('\u{feff}').lines().next() {
         Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {
-            Ok([line, line.trim()].map(|word| blake3::hash(word.as_bytes())))
+            Ok([line, line.trim()].map(|arg| blake3::hash(arg.as_bytes())))
         }
         Some(_) | None => Err(io::Error::other("its first line must have 1 to 1,024 bytes")),
     }

@@ -6,7 +6,7 @@ use bytes::{BufMut, Bytes, BytesMut};
 
 /// The RESP version of a client's replies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Version {
+pub(super) enum RespVersion {
     Two = 2,
     Three = 3,
 }
@@ -16,7 +16,7 @@ pub(super) enum Reply {
     Status(&'static str),
     /// A status that a script has made.
     ScriptStatus(String),
-    Error(Refusal),
+    Error(ErrorReply),
     Integer(i64),
     Bulk(Bytes),
     Nil,
@@ -29,22 +29,22 @@ pub(super) enum Reply {
 
 /// An error reply. The text starts with its error code, such as `ERR`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Refusal(pub(super) String);
+pub(super) struct ErrorReply(pub(super) String);
 
-pub(super) type Outcome = Result<Reply, Refusal>;
+pub(super) type CommandResult = Result<Reply, ErrorReply>;
 
 pub(super) const OK: Reply = Reply::Status("OK");
 
 /// An error reply with the code `ERR`.
-pub(super) fn refusal(words: impl Display) -> Refusal {
-    Refusal(format!("ERR {words}"))
+pub(super) fn refusal(message: impl Display) -> ErrorReply {
+    ErrorReply(format!("ERR {message}"))
 }
 
-pub(super) fn syntax() -> Refusal {
+pub(super) fn syntax() -> ErrorReply {
     refusal("syntax error")
 }
 
-pub(super) fn no_number() -> Refusal {
+pub(super) fn no_number() -> ErrorReply {
     refusal("value is not an integer or out of range")
 }
 
@@ -66,7 +66,7 @@ impl Reply {
         size_of::<Self>()
             + match self {
                 Self::Status(_) | Self::Integer(_) | Self::Nil | Self::NilArray => 0,
-                Self::ScriptStatus(words) | Self::Error(Refusal(words)) => words.len(),
+                Self::ScriptStatus(message) | Self::Error(ErrorReply(message)) => message.len(),
                 Self::Bulk(bytes) => bytes.len(),
                 Self::Array(items) | Self::Map(items) | Self::Push(items) => {
                     items.iter().map(Self::memory).sum()
@@ -74,18 +74,18 @@ impl Reply {
             }
     }
 
-    pub(super) fn write(&self, version: Version, out: &mut BytesMut) {
-        let mut line = |kind: char, words: &dyn Display| _ = write!(out, "{kind}{words}\r\n");
+    pub(super) fn write(&self, version: RespVersion, out: &mut BytesMut) {
+        let mut line = |kind: char, message: &dyn Display| _ = write!(out, "{kind}{message}\r\n");
         match (self, version) {
-            (Self::Status(words), _) => line('+', words),
-            (Self::ScriptStatus(words), _) => line('+', &words.replace(['\r', '\n'], " ")),
-            (Self::Error(Refusal(words)), _) => line('-', &words.replace(['\r', '\n'], " ")),
+            (Self::Status(message), _) => line('+', message),
+            (Self::ScriptStatus(message), _) => line('+', &message.replace(['\r', '\n'], " ")),
+            (Self::Error(ErrorReply(message)), _) => line('-', &message.replace(['\r', '\n'], " ")),
             (Self::Integer(number), _) => line(':', number),
-            (Self::Nil | Self::NilArray, Version::Three) => line('_', &""),
-            (Self::Nil, Version::Two) => line('$', &-1),
-            (Self::NilArray, Version::Two) => line('*', &-1),
-            (Self::Map(items), Version::Three) => line('%', &(items.len() / 2)),
-            (Self::Push(items), Version::Three) => line('>', &items.len()),
+            (Self::Nil | Self::NilArray, RespVersion::Three) => line('_', &""),
+            (Self::Nil, RespVersion::Two) => line('$', &-1),
+            (Self::NilArray, RespVersion::Two) => line('*', &-1),
+            (Self::Map(items), RespVersion::Three) => line('%', &(items.len() / 2)),
+            (Self::Push(items), RespVersion::Three) => line('>', &items.len()),
             (Self::Array(items) | Self::Map(items) | Self::Push(items), _) => line('*', &items.len()),
             (Self::Bulk(bytes), _) => {
                 line('$', &bytes.len());
@@ -99,8 +99,8 @@ impl Reply {
     }
 }
 
-impl From<Outcome> for Reply {
-    fn from(outcome: Outcome) -> Self {
+impl From<CommandResult> for Reply {
+    fn from(outcome: CommandResult) -> Self {
         outcome.unwrap_or_else(Self::Error)
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::reply::{Refusal, no_number};
+use super::reply::{ErrorReply, no_number};
 
 /// The overhead charged for each word (command name or argument), in addition to its length.
 pub const WORD_BYTES: usize = 32;
@@ -19,7 +19,7 @@ const TOO_LONG: Malformed = Malformed("the command is too long: a value has 1 Mi
 /// An incremental command parser. Input may arrive in arbitrary fragments.
 #[derive(Debug, Default)]
 pub struct Parser {
-    words: Vec<Bytes>,
+    args: Vec<Bytes>,
     /// The number of words still missing from the current command.
     missing: usize,
     bytes: usize,
@@ -32,7 +32,7 @@ impl Parser {
     /// See [`Malformed`].
     pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Vec<Bytes>>, Malformed> {
         let line_max = LINE_MAX.min(bytes_max);
-        while self.missing > 0 || self.words.is_empty() {
+        while self.missing > 0 || self.args.is_empty() {
             let Some(end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
                 return if input.len() < line_max {
                     Ok(None)
@@ -50,17 +50,17 @@ impl Parser {
                         .filter(|bytes| *bytes <= bytes_max)
                         .ok_or(TOO_LONG)?;
                 }
-                (0, typed) => self.words = split(typed).ok_or(Malformed("unbalanced quotes in request"))?,
+                (0, typed) => self.args = split(typed).ok_or(Malformed("unbalanced quotes in request"))?,
                 (_, [b'$', length @ ..]) => {
                     let length = integer(length).and_then(|length| usize::try_from(length).ok());
                     let length = length.ok_or(Malformed("invalid bulk length"))?;
                     if length > bytes_max.saturating_sub(self.bytes) {
                         return Err(TOO_LONG);
                     }
-                    let Some(word) = input.get(taken..taken + length + 2) else { return Ok(None) };
-                    let word =
-                        word.strip_suffix(b"\r\n").ok_or(Malformed("a word is longer than its length"))?;
-                    self.words.push(Bytes::copy_from_slice(word));
+                    let Some(arg) = input.get(taken..taken + length + 2) else { return Ok(None) };
+                    let arg =
+                        arg.strip_suffix(b"\r\n").ok_or(Malformed("a word is longer than its length"))?;
+                    self.args.push(Bytes::copy_from_slice(arg));
                     (self.missing, self.bytes, taken) =
                         (self.missing - 1, self.bytes + length, taken + length + 2);
                 }
@@ -68,22 +68,22 @@ impl Parser {
             }
             input.advance(taken);
         }
-        Ok(Some(std::mem::take(&mut self.words)))
+        Ok(Some(std::mem::take(&mut self.args)))
     }
 }
 
 /// Splits an inline command into words. Returns `None` if a quote is not closed, or closes before the end of its word.
 fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
-    let mut words = Vec::new();
+    let mut args = Vec::new();
     loop {
         line = line.trim_ascii_start();
-        let word;
-        (word, line) = match line {
-            [] => return Some(words),
+        let arg;
+        (arg, line) = match line {
+            [] => return Some(args),
             [quote @ (b'"' | b'\''), rest @ ..] => quoted(*quote, rest)?,
             _ => bare(line),
         };
-        words.push(word.into());
+        args.push(arg.into());
     }
 }
 
@@ -99,7 +99,7 @@ fn bare(line: &[u8]) -> (Vec<u8>, &[u8]) {
 }
 
 fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
-    let (mut word, digit) = (Vec::new(), |byte: &u8| char::from(*byte).to_digit(16));
+    let (mut arg, digit) = (Vec::new(), |byte: &u8| char::from(*byte).to_digit(16));
     loop {
         let byte;
         (byte, line) = match (quote, line) {
@@ -113,12 +113,12 @@ fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
             (b'"', [b'\\', b'b', rest @ ..]) => (0x08, rest),
             (_, [b'\\', byte, rest @ ..]) if quote == b'"' || *byte == quote => (*byte, rest),
             (_, [byte, rest @ ..]) if *byte == quote => {
-                return rest.first().is_none_or(u8::is_ascii_whitespace).then_some((word, rest));
+                return rest.first().is_none_or(u8::is_ascii_whitespace).then_some((arg, rest));
             }
             (_, [byte, rest @ ..]) => (*byte, rest),
             (_, []) => return None,
         };
-        word.push(byte);
+        arg.push(byte);
     }
 }
 
@@ -128,11 +128,11 @@ pub(super) fn integer(digits: &[u8]) -> Option<i64> {
     str::from_utf8(digits).ok().filter(|_| is_plain)?.parse().ok()
 }
 
-pub(super) fn number(word: &[u8]) -> Result<i64, Refusal> {
-    integer(word).ok_or_else(no_number)
+pub(super) fn number(arg: &[u8]) -> Result<i64, ErrorReply> {
+    integer(arg).ok_or_else(no_number)
 }
 
 /// The first 64 bytes of a client's word in upper case, for comparing or quoting.
-pub(super) fn upper(word: &[u8]) -> String {
-    String::from_utf8_lossy(word.get(..64).unwrap_or(word)).to_ascii_uppercase()
+pub(super) fn upper(arg: &[u8]) -> String {
+    String::from_utf8_lossy(arg.get(..64).unwrap_or(arg)).to_ascii_uppercase()
 }

@@ -10,21 +10,21 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Scripts;
-use super::commands::{Command, Kind};
+use super::commands::{Command, CommandKind};
 use super::database::Database;
-use super::draft::{Draft, Evaluate};
+use super::draft::{Draft, EvaluateFn};
 use super::queues::{QueueId, Queues};
 use super::reply::Reply;
 use crate::{Clerk, Error, Result, Transacted, Turn};
 
 /// A commit is not started with less time left, because a definite failure is more useful than an unknown outcome.
-pub(super) const COMMIT_LEAST: Duration = Duration::from_millis(300);
+pub(super) const COMMIT_TIME_MIN: Duration = Duration::from_millis(300);
 /// A round takes in no further command once it has this many commands or keys, or has evaluated for this long.
 const ROUND_MAX: (usize, Duration) = (256, Duration::from_millis(50));
 /// For this long after a conflict, a key's rounds begin with a turn.
-const HOT_FOR: Duration = Duration::from_secs(1);
+const HOT_KEY_DURATION: Duration = Duration::from_secs(1);
 /// The most keys that are remembered as hot.
-const HOT_MAX: usize = 1_024;
+const HOT_KEYS_MAX: usize = 1_024;
 /// The most reads of one round. A script may find out from one value which key it needs next.
 const READS_MAX: usize = 3;
 
@@ -32,7 +32,7 @@ const READS_MAX: usize = 3;
 pub(super) type Replies = Option<Vec<Reply>>;
 
 /// Commands that are executed atomically: a single one, a `MULTI`, or a part of a pipeline.
-struct Work {
+struct AtomicCommands {
     commands: Vec<Command>,
     /// The versions that keys must have.
     watched: BTreeMap<Bytes, u64>,
@@ -41,8 +41,8 @@ struct Work {
 }
 
 /// Work that waits for its result.
-struct Job {
-    work: Arc<Work>,
+struct QueuedCommands {
+    work: Arc<AtomicCommands>,
     /// The keys that it is known to read.
     keys: BTreeSet<Bytes>,
     end: Instant,
@@ -50,7 +50,7 @@ struct Job {
 }
 
 /// How a round has ended.
-enum Round {
+enum RoundOutcome {
     /// For each of its first jobs the result, or `None` if the job is left for the next round.
     Done(Vec<Option<Result<Replies>>>),
     /// Nothing was applied: this key has changed, this long after the read began.
@@ -66,7 +66,7 @@ pub(super) struct Rounds {
     database: Arc<Database>,
     scripts: Option<Arc<Scripts>>,
     /// The jobs that wait for the next round.
-    waiting: Mutex<Queues<Job>>,
+    waiting: Mutex<Queues<QueuedCommands>>,
     /// Until when each key is hot, and the length of its turns.
     hot: Mutex<BTreeMap<Bytes, (Instant, Duration)>>,
 }
@@ -89,23 +89,23 @@ impl Rounds {
         end: Instant,
     ) -> Result<Replies> {
         let (done, result) = oneshot::channel();
-        let scripts = commands.iter().filter(|command| matches!(command.kind, Kind::Eval));
+        let scripts = commands.iter().filter(|command| matches!(command.kind, CommandKind::Eval));
         let keys = scripts
             .flat_map(|script| script.keys().unwrap_or_default())
             .filter(|key| !key.is_empty())
             .collect();
-        let work = Arc::new(Work {
+        let work = Arc::new(AtomicCommands {
             commands: commands.to_vec(),
             watched: watched.clone(),
             cluster: bound.map(Clerk::cluster_changes),
         });
         let (mut jobs, clerk) = (
-            vec![Job { work, keys, end, done }],
+            vec![QueuedCommands { work, keys, end, done }],
             bound.cloned().unwrap_or_else(|| self.root.with_one_cluster()),
         );
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
         if jobs.iter().all(|job| job.keys.is_empty()) {
-            let Round::Done(mut results) = self.round(&clerk, &mut jobs, None, None).await? else {
+            let RoundOutcome::Done(mut results) = self.round(&clerk, &mut jobs, None, None).await? else {
                 return Err(too_late());
             };
             if let Some(result) = results.pop().flatten() {
@@ -120,7 +120,7 @@ impl Rounds {
     }
 
     /// The rounds run in a task of their own, so that they outlast the connection that began them.
-    fn enqueue(self: &Arc<Self>, job: Job) {
+    fn enqueue(self: &Arc<Self>, job: QueuedCommands) {
         let keys = job.keys.iter().cloned().collect();
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
         let rounds = self.clone();
@@ -133,7 +133,7 @@ impl Rounds {
     }
 
     /// The length of the turn with which these jobs begin, if one of their keys is hot.
-    fn first_turn(&self, jobs: &VecDeque<Job>) -> Option<Duration> {
+    fn first_turn(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
         let (hot, now) = (lock(&self.hot), Instant::now());
         let mut keys = jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys);
         keys.find_map(|key| hot.get(key).filter(|(until, _)| now < *until)).map(|(_, length)| *length)
@@ -142,35 +142,38 @@ impl Rounds {
     fn note_hot(&self, key: Bytes, length: Duration) {
         let (mut hot, now) = (lock(&self.hot), Instant::now());
         hot.retain(|_, (until, _)| now < *until);
-        if hot.len() < HOT_MAX {
-            hot.insert(key, (now + HOT_FOR, length));
+        if hot.len() < HOT_KEYS_MAX {
+            hot.insert(key, (now + HOT_KEY_DURATION, length));
         }
     }
 
     /// Runs rounds until each of the jobs has its result.
-    async fn finish(&self, clerk: &Clerk, jobs: VecDeque<Job>, queue: Option<QueueId>) {
-        let is_here = |job: &Job| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
-        let (mut jobs, of_other_cluster): (VecDeque<Job>, VecDeque<Job>) =
+    async fn finish(&self, clerk: &Clerk, jobs: VecDeque<QueuedCommands>, queue: Option<QueueId>) {
+        let is_here =
+            |job: &QueuedCommands| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
+        let (mut jobs, of_other_cluster): (VecDeque<QueuedCommands>, VecDeque<QueuedCommands>) =
             jobs.into_iter().partition(is_here);
         of_other_cluster.into_iter().for_each(|job| _ = job.done.send(Err(Error::ClusterChanged)));
         let (mut turn, mut most) = (self.first_turn(&jobs), ROUND_MAX.0);
         while !jobs.is_empty() {
             let count = fitting(&jobs).min(most);
-            let mut taken: Vec<Job> = jobs.drain(..count).collect();
+            let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
             let open_to = queue.filter(|_| jobs.is_empty() && most >= ROUND_MAX.0);
             let results = match self.round(clerk, &mut taken, turn, open_to).await {
-                Ok(Round::Done(results)) => {
+                Ok(RoundOutcome::Done(results)) => {
                     most += 1;
                     results
                 }
-                Ok(Round::Conflict(key, took)) => {
+                Ok(RoundOutcome::Conflict(key, took)) => {
                     let length = Turn::length_after(turn.unwrap_or_default(), took);
                     key.into_iter().for_each(|key| self.note_hot(key, length));
                     turn = Some(length);
                     Vec::new()
                 }
-                Ok(Round::Late) => taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect(),
+                Ok(RoundOutcome::Late) => {
+                    taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect()
+                }
                 Err(error) if taken.len() == 1 => vec![Some(Err(error))],
                 // `Unknown` cannot be cloned, and both give the same reply.
                 Err(error) if error.is_in_doubt() => {
@@ -199,16 +202,18 @@ impl Rounds {
     async fn round(
         &self,
         clerk: &Clerk,
-        jobs: &mut Vec<Job>,
+        jobs: &mut Vec<QueuedCommands>,
         turn: Option<Duration>,
         open_to: Option<QueueId>,
-    ) -> Result<Round> {
-        let Some(end) = jobs.iter().map(|job| job.end).min() else { return Ok(Round::Done(Vec::new())) };
+    ) -> Result<RoundOutcome> {
+        let Some(end) = jobs.iter().map(|job| job.end).min() else {
+            return Ok(RoundOutcome::Done(Vec::new()));
+        };
         let in_time = || clerk.with_deadline(end - Instant::now());
         let in_database = || in_time().within(&self.database.prefix);
         let mut keys = keys_of(jobs);
         if !keys.is_empty() && end <= Instant::now() {
-            return Ok(Round::Late);
+            return Ok(RoundOutcome::Late);
         }
         // A change of a watched key ends its job, so a turn would only delay that.
         let reads_more =
@@ -219,7 +224,7 @@ impl Rounds {
         };
         if let Some(queue) = open_to.filter(|_| turn.is_some()) {
             let mut room = 0..ROUND_MAX.0.saturating_sub(jobs.len());
-            let is_covered = |job: &Job| {
+            let is_covered = |job: &QueuedCommands| {
                 job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
             };
             jobs.extend(
@@ -247,13 +252,13 @@ impl Rounds {
                 }
                 None => evaluate(draft, &works, looks_ahead, &mut Draft::run),
             };
-            let lacks =
+            let missing_keys =
                 evaluated.iter().any(|evaluated| evaluated.as_ref().is_err_and(|keys| !keys.is_empty()));
-            let result = |(job, evaluated): (&mut Job, Evaluated)| {
+            let result = |(job, evaluated): (&mut QueuedCommands, Evaluated)| {
                 evaluated.map_err(|keys| job.keys.extend(keys)).ok()
             };
             let results: Vec<_> = jobs.iter_mut().zip(evaluated).map(result).collect();
-            if !(lacks && looks_ahead) {
+            if !(missing_keys && looks_ahead) {
                 break (draft, results, is_confirmed);
             }
             keys = keys_of(jobs);
@@ -261,23 +266,23 @@ impl Rounds {
         let is_idle = results.iter().all(Option::is_none);
         // The key from which a script derives others has changed between all reads.
         if is_idle && needs_lua && !keys.is_empty() {
-            return Ok(Round::Conflict(None, begun.elapsed()));
+            return Ok(RoundOutcome::Conflict(None, begun.elapsed()));
         }
         // A commit without writes confirms what was read.
         if !draft.writes() && (is_confirmed || is_idle) {
-            return Ok(Round::Done(results));
+            return Ok(RoundOutcome::Done(results));
         }
         if jobs.iter().any(is_late) {
-            return Ok(Round::Late);
+            return Ok(RoundOutcome::Late);
         }
         let transacted = match turn {
             Some(turn) => turn.commit(&in_time(), draft.transaction()?).await?,
             None => in_time().commit(draft.transaction()?).await?,
         };
         Ok(match transacted {
-            Transacted::Done { .. } => Round::Done(results),
+            Transacted::Done { .. } => RoundOutcome::Done(results),
             Transacted::Unmet { condition, .. } => {
-                Round::Conflict(keys.get(condition).cloned(), begun.elapsed())
+                RoundOutcome::Conflict(keys.get(condition).cloned(), begun.elapsed())
             }
         })
     }
@@ -292,9 +297,9 @@ type Evaluated = Result<Result<Replies>, BTreeSet<Bytes>>;
 /// void, but the later works show which keys they will need.
 fn evaluate(
     mut draft: Draft,
-    works: &[Arc<Work>],
+    works: &[Arc<AtomicCommands>],
     looks_ahead: bool,
-    run: &mut Evaluate<'_>,
+    run: &mut EvaluateFn<'_>,
 ) -> (Draft, Vec<Evaluated>) {
     let (mut evaluated, begun) = (Vec::new(), Instant::now());
     for work in works {
@@ -309,10 +314,10 @@ fn evaluate(
             // The scripts before it have had a part of its time.
             Err(_) if !evaluated.is_empty() => break,
             Err(error) => Ok(Err(error)),
-            Ok(_) if !own.lacks.is_empty() => {
-                let lacks = std::mem::take(&mut own.lacks);
+            Ok(_) if !own.missing_keys.is_empty() => {
+                let missing_keys = std::mem::take(&mut own.missing_keys);
                 draft = if looks_ahead { own } else { draft };
-                Err(lacks)
+                Err(missing_keys)
             }
             Ok(_) if changed > 0 => Ok(Ok(None)),
             Ok(_) if own.reverses(&draft) => Err(BTreeSet::new()),
@@ -329,26 +334,26 @@ fn evaluate(
 }
 
 /// In ascending order, as the conditions of their draft are.
-fn keys_of(jobs: &[Job]) -> Vec<Bytes> {
+fn keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
     jobs.iter().flat_map(|job| &job.keys).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// How many of the first jobs share a round: at least one.
-fn fitting(jobs: &VecDeque<Job>) -> usize {
+fn fitting(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
-    let fits = |job: &&Job| {
+    let fits = |job: &&QueuedCommands| {
         keys.extend(job.keys.iter().cloned());
         keys.len() <= ROUND_MAX.0
     };
     jobs.iter().take(ROUND_MAX.0).take_while(fits).count().max(1)
 }
 
-fn may_write(job: &Job) -> bool {
-    job.work.commands.iter().any(|command| matches!(command.kind, Kind::Write(_) | Kind::Eval))
+fn may_write(job: &QueuedCommands) -> bool {
+    job.work.commands.iter().any(|command| matches!(command.kind, CommandKind::Write(_) | CommandKind::Eval))
 }
 
-fn is_late(job: &Job) -> bool {
-    Instant::now() + COMMIT_LEAST > job.end
+fn is_late(job: &QueuedCommands) -> bool {
+    Instant::now() + COMMIT_TIME_MIN > job.end
 }
 
 fn too_late() -> Error {

@@ -7,10 +7,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::commands::{Command, Kind};
+use super::commands::{Command, CommandKind};
 use super::database::Database;
 use super::handlers::strings::{increment, overflow};
-use super::reply::{OK, Outcome, Refusal, Reply, no_number, refusal};
+use super::reply::{CommandResult, ErrorReply, OK, Reply, no_number, refusal};
 use super::rounds::Rounds;
 use super::{Scripts, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads};
@@ -18,11 +18,11 @@ use crate::{AbortReason, Aborted, Clerk, Error, Reads};
 /// Clients resend a command, even `INCR`, after two seconds or more, so the reply must come sooner.
 pub(super) const DEADLINE: Duration = Duration::from_millis(1_500);
 /// The most keys that one read returns.
-const PIECE_KEYS: usize = 1_024;
+const KEYS_PER_READ_MAX: usize = 1_024;
 
 /// What `WATCH` has read.
 #[derive(Default)]
-pub(super) struct Watched {
+pub(super) struct WatchedKeys {
     /// The versions that the keys had; 0: absent.
     pub(super) versions: BTreeMap<Bytes, u64>,
     /// Pinned to the cluster that the versions came from: in another cluster, equal versions do not imply equal values.
@@ -30,7 +30,7 @@ pub(super) struct Watched {
 }
 
 /// The keys of one database.
-pub(super) struct Store {
+pub(super) struct DatabaseStore {
     /// Within the database's prefix.
     pub(super) clerk: Clerk,
     /// Without that prefix, because a transaction may also publish.
@@ -41,7 +41,7 @@ pub(super) struct Store {
     rounds: Arc<Rounds>,
 }
 
-impl Store {
+impl DatabaseStore {
     pub(super) fn new(
         clerk: &Clerk,
         database: Database,
@@ -59,11 +59,11 @@ impl Store {
     }
 
     /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
-    pub(super) async fn one(&self, command: &Command, end: Instant) -> Outcome {
+    pub(super) async fn one(&self, command: &Command, end: Instant) -> CommandResult {
         let clerk = self.clerk.with_deadline(end - Instant::now());
         Ok(match (command.name, &command.args[..]) {
             ("GET", [key]) => Reply::value(clerk.get(key).await?.map(|found| found.value)),
-            ("SET", [key, value]) if !key.is_empty() && key != channels::KEY => {
+            ("SET", [key, value]) if !key.is_empty() && key != channels::MESSAGES_KEY => {
                 clerk.put(key, value).await.map(|_| OK)?
             }
             ("DEL" | "UNLINK", [key]) => Reply::count(clerk.delete(key).await?),
@@ -82,9 +82,9 @@ impl Store {
     }
 
     /// Executes a command that counts its keys: atomically if one transaction holds them, and otherwise in pieces that do.
-    async fn in_pieces(&self, command: &Command, mut end: Instant) -> Outcome {
+    async fn in_pieces(&self, command: &Command, mut end: Instant) -> CommandResult {
         let bound = self.root.with_one_cluster();
-        let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(PIECE_KEYS).rev()), 0);
+        let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev()), 0);
         while let Some(keys) = pieces.pop() {
             match self.alone(Some(&bound), &command.with_args(keys), end).await {
                 Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
@@ -94,7 +94,7 @@ impl Store {
                 }
                 // A key outside the limits does not exist.
                 Err(Error::TooLarge(_)) => {}
-                Err(error) if sum > 0 && matches!(command.kind, Kind::Write(_)) => {
+                Err(error) if sum > 0 && matches!(command.kind, CommandKind::Write(_)) => {
                     return Err(halfway(error));
                 }
                 Err(error) => return Err(error.into()),
@@ -112,7 +112,7 @@ impl Store {
     pub(super) async fn exec(
         &self,
         commands: &[Command],
-        watched: &Watched,
+        watched: &WatchedKeys,
         end: Instant,
     ) -> crate::Result<Option<Vec<Reply>>> {
         match self.rounds.execute(watched.clerk.as_ref(), commands, &watched.versions, end).await {
@@ -123,11 +123,11 @@ impl Store {
 }
 
 /// The failure of a command that removes keys in several transactions.
-pub(super) fn halfway(error: Error) -> Refusal {
-    refusal(format!("some keys may be left: {}", Refusal::from(error).0))
+pub(super) fn halfway(error: Error) -> ErrorReply {
+    refusal(format!("some keys may be left: {}", ErrorReply::from(error).0))
 }
 
-impl From<Error> for Refusal {
+impl From<Error> for ErrorReply {
     fn from(error: Error) -> Self {
         let try_again = |error: &Error| Self(format!("TRYAGAIN not done: {error}"));
         match error {

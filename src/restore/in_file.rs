@@ -9,7 +9,7 @@ use raftmap_storage::table::Record;
 
 use super::RestoreError;
 use super::snapshot::Snapshot;
-use crate::kv::{Restore, StateMachine};
+use crate::kv::{SnapshotDecoder, StateMachine};
 
 pub(super) struct SnapshotInFile {
     reader: Reader,
@@ -47,7 +47,8 @@ impl SnapshotInFile {
         &self,
         mut visit: impl FnMut(Record<'_>) -> Result<(), E>,
     ) -> Result<Result<(), E>, RestoreError> {
-        let (mut restore, mut visited, mut chunks) = (Restore::for_tables(), Ok(()), self.reader.content());
+        let (mut restore, mut visited, mut chunks) =
+            (SnapshotDecoder::for_tables(), Ok(()), self.reader.content());
         while let Some(chunk) = chunks.next().filter(|_| visited.is_ok()) {
             let pass = |pair: Record<'_>| {
                 if visited.is_ok() {

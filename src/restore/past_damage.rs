@@ -192,7 +192,9 @@ mod tests {
     use raftmap_storage::types::{DiskId, Position};
 
     use super::*;
-    use crate::kv::{Condition, Limits, Owner, RequestId, Restore, Scan, SessionId, Transact, Transaction};
+    use crate::kv::{
+        Condition, Limits, Owner, RequestId, Scan, SessionId, SnapshotDecoder, Transact, Transaction,
+    };
     use crate::raft::entry;
 
     /// Where the tables end, and then the log.
@@ -248,7 +250,7 @@ mod tests {
                 bytes[at] ^= 1;
                 fs::write(&path, bytes).unwrap();
                 let Ok(tables) = dir.open_cover(ENDS[2]) else { continue };
-                let (mut restore, mut past) = (Restore::for_tables(), PastDamage::default());
+                let (mut restore, mut past) = (SnapshotDecoder::for_tables(), PastDamage::default());
                 restore.feed(&snapshot).unwrap();
                 let mut map = restore.finish_on(tables).unwrap().blocking();
                 log[ENDS[2] as usize..].iter().for_each(|entry| past.execute(&mut map, entry).unwrap());

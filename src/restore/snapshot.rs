@@ -10,7 +10,7 @@ use raftmap_storage::types::{DiskId, Position};
 
 use super::RestoreError;
 use super::unnamed::UnnamedFileFs;
-use crate::kv::{Restore, StateMachine};
+use crate::kv::{SnapshotDecoder, StateMachine};
 use crate::node::snapshot::jobs::{self, LoadError};
 use crate::node::snapshot::tables::{self, Spilling};
 use crate::node::start::memory;
@@ -113,7 +113,7 @@ impl Snapshot {
 
     /// The map without its pairs. `None`: the content is no valid map.
     pub(super) fn outline(&self) -> Result<Option<StateMachine>, RestoreError> {
-        let mut restore = Restore::for_tables();
+        let mut restore = SnapshotDecoder::for_tables();
         match self.read(|chunk| _ = restore.feed(chunk)) {
             Err(error @ SnapshotError::Io { .. }) => return Err(RestoreError::Snapshot(error)),
             Err(_) => return Ok(None),

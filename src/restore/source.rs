@@ -175,7 +175,7 @@ impl SnapshotHeader {
 /// An intact snapshot that this release cannot decode must not be passed over as if it were damaged.
 fn reject_later_format(snapshot: &Reader, path: &Path) -> Result<(), RestoreError> {
     let first = snapshot.content().next().transpose().map_err(RestoreError::Snapshot)?.unwrap_or_default();
-    let content = kv::Restore::new().feed(first.get(..1).unwrap_or_default());
+    let content = kv::SnapshotDecoder::new().feed(first.get(..1).unwrap_or_default());
     let what = match (jobs::configuration_of(snapshot), content) {
         (Err(ConfigurationError::Version(_)), _) => "a configuration format",
         (_, Err(kv::RestoreError::Version { .. })) => "a content format",

@@ -6,7 +6,7 @@ use serde_json::Error;
 
 /// A serializer that writes nothing, and fails at the first float that is not finite.
 #[derive(Clone, Copy)]
-pub(super) struct Finite;
+pub(super) struct FiniteFloatCheck;
 
 type Checked = Result<(), Error>;
 
@@ -22,7 +22,7 @@ macro_rules! accept {
 /// Compound types, all of whose parts are checked.
 macro_rules! compound {
     ($($kind:ident { $($method:ident($($argument:ty),*))* })*) => {
-        $(impl ser::$kind for Finite {
+        $(impl ser::$kind for FiniteFloatCheck {
             type Ok = ();
             type Error = Error;
 
@@ -47,7 +47,7 @@ compound! {
     SerializeStructVariant { serialize_field(&'static str) }
 }
 
-impl Serializer for Finite {
+impl Serializer for FiniteFloatCheck {
     type Ok = ();
     type Error = Error;
     type SerializeSeq = Self;
@@ -98,7 +98,7 @@ impl Serializer for Finite {
     }
 
     accept! {
-        Self = Finite;
+        Self = FiniteFloatCheck;
         serialize_seq(Option<usize>) serialize_map(Option<usize>) serialize_tuple(usize)
         serialize_tuple_struct(&'static str, usize) serialize_struct(&'static str, usize)
         serialize_tuple_variant(&'static str, u32, &'static str, usize)

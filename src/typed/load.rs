@@ -8,7 +8,7 @@ use crate::errors::{LoadCause, LoadError};
 use crate::results::Row;
 
 /// Why a row has no encoded pair.
-enum Unencoded<E, P> {
+enum RowFailure<E, P> {
     Row(E),
     Value(P, TypedError),
 }
@@ -33,20 +33,20 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         R: Row<Key = K, Value = V>,
     {
         let encoded = rows.into_iter().map(|row| {
-            let pair = row.into_pair().map_err(Unencoded::Row)?;
+            let pair = row.into_pair().map_err(RowFailure::Row)?;
             let key = self.key(&pair.0);
-            encode(&key, &pair.1).map(|json| (key, json)).map_err(|error| Unencoded::Value(pair, error))
+            encode(&key, &pair.1).map(|json| (key, json)).map_err(|error| RowFailure::Value(pair, error))
         });
         self.clerk.load(encoded).await.map_err(|failure| self.decoded(failure))
     }
 
-    fn decoded<E>(&self, failure: LoadError<Unencoded<E, (K, V)>>) -> LoadError<E, (K, V)> {
+    fn decoded<E>(&self, failure: LoadError<RowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
         let LoadError { stored, unstored, in_doubt, cause, later } = failure;
         // Each of these has been decoded once already, by `encode`.
         let mut unstored: Vec<_> = unstored.iter().flat_map(|(key, json)| self.pair(key, json)).collect();
         let mut cause_of = |unencoded| match unencoded {
-            Unencoded::Row(error) => LoadCause::Row(error),
-            Unencoded::Value(pair, error) => {
+            RowFailure::Row(error) => LoadCause::Row(error),
+            RowFailure::Value(pair, error) => {
                 unstored.push(pair);
                 LoadCause::Map(error.into())
             }

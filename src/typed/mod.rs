@@ -153,7 +153,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
 
 /// Refuses a value that could not be read back: JSON would store `null` for a NaN or an infinity.
 fn encode<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
-    let json = value.serialize(finite::Finite).and_then(|()| serde_json::to_vec(value));
+    let json = value.serialize(finite::FiniteFloatCheck).and_then(|()| serde_json::to_vec(value));
     let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;
     decode::<V>(key, &json).map(|_| json)
 }

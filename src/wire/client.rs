@@ -218,14 +218,14 @@ pub enum Query {
 }
 
 impl Prefixed for Query {
-    fn put_behind(&mut self, prefix: &[u8]) {
+    fn prepend_prefix(&mut self, prefix: &[u8]) {
         match self {
-            Self::Get { key } => key.put_behind(prefix),
-            Self::Scan(scan) => scan.put_behind(prefix),
+            Self::Get { key } => key.prepend_prefix(prefix),
+            Self::Scan(scan) => scan.prepend_prefix(prefix),
             Self::Len => {}
-            Self::Select(select) => select.put_behind(prefix),
-            Self::WatchRequest(watch) | Self::Entry { watch, .. } => watch.put_behind(prefix),
-            Self::Snapshot(request) => request.put_behind(prefix),
+            Self::Select(select) => select.prepend_prefix(prefix),
+            Self::WatchRequest(watch) | Self::Entry { watch, .. } => watch.prepend_prefix(prefix),
+            Self::Snapshot(request) => request.prepend_prefix(prefix),
         }
     }
 }

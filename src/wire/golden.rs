@@ -20,9 +20,10 @@ use super::hello::Hello;
 use super::members::{MemberRole, MemberStatus, Members, NodeInfo};
 use super::peer::{self, Announcement};
 use crate::kv::{
-    AbortReason, Aborted, Changed, Command, Condition, Keys, Page, Pair, ReadSnapshotId, Reply, RequestId,
-    Scan, Select, Selected, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse, Through, Transact,
-    Transacted, Transaction, Versioned, Wanted, WantedKey, WatchRequest, WatchResponse, WithTtl, Write,
+    AbortReason, Aborted, Command, Condition, KeyChange, Keys, LoadedThrough, Page, Pair, ReadSnapshotId,
+    Reply, RequestId, Scan, Select, Selected, SessionId, SnapshotRead, SnapshotRequest, SnapshotResponse,
+    Transact, Transacted, Transaction, Versioned, Wanted, WantedKey, WatchRequest, WatchResponse, WithTtl,
+    Write,
 };
 use crate::raft::Version;
 use crate::raft::membership::configuration::{Configuration, MEMBERS_MAX};
@@ -598,8 +599,12 @@ fn members_and_wishes_about_them() {
 
 #[test]
 fn following_and_reads_on_any_member() {
-    let watch =
-        WatchRequest { keys: Keys::prefix("p"), after: 7, through: Through::Key("q".into()), wait_ms: 9 };
+    let watch = WatchRequest {
+        keys: Keys::prefix("p"),
+        after: 7,
+        through: LoadedThrough::Key("q".into()),
+        wait_ms: 9,
+    };
     check_request(
         Ask::Read(Query::Entry { watch: watch.clone().into(), skip: 3 }),
         "050305000170070101710903",
@@ -608,7 +613,7 @@ fn following_and_reads_on_any_member() {
         Ask::ReadAt { at_least: Index(6), query: Query::WatchRequest(watch.into()) },
         "050d06040001700701017109",
     );
-    let changed = |value, expired| Changed { index: 8, key: "k".into(), value, expired };
+    let changed = |value, expired| KeyChange { index: 8, key: "k".into(), value, expired };
     let changes = vec![changed(Some("v".into()), false), changed(None, true)];
     let followed = WatchResponse { after: 7, index: 9, changes, page: Some(Page::default()) };
     check_response(Ok(Answer::WatchResponse(followed.into())), "05000f07090208016b0101760008016b0001010000");

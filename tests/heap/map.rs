@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use raftmap::kv::{
-    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, Restore, SessionId, StateMachine,
-    Write,
+    Command, Limits, LogTime, Outcome, Owner, Proposal, Request, RequestId, SessionId, SnapshotDecoder,
+    StateMachine, Write,
 };
 use raftmap::node::io::inbox::Bounds;
 use raftmap::node::replica::{ClientId, Input};
@@ -152,7 +152,7 @@ fn pairs_take_little_more_than_their_data() {
 
     before = HEAP.current_usage();
     HEAP.reset_peak_usage();
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     content.iter().for_each(|chunk| restore.feed(chunk).expect("it was just written"));
     let map = restore.finish().expect("it is whole");
     let (restored, peak) = (heap_since(before), HEAP.peak_usage() - before);

@@ -6,11 +6,11 @@ use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
 use crate::clerk::writes::written;
-use crate::clerk::{Clerk, Forget, Reads};
+use crate::clerk::{Clerk, ForgetOnDrop, Reads};
 use crate::kv::{AbortReason, Aborted, COUNTED_MAX, Command, Keys, Pair, Prefixed, Scan, Transaction};
 
 /// Single deletes in flight.
-const AT_ONCE: usize = 64;
+const DELETES_IN_FLIGHT_MAX: usize = 64;
 
 impl Clerk {
     /// Removes all of `keys`, however many, and returns their number. Not atomic: the keys are removed in ascending order, in
@@ -37,7 +37,7 @@ impl Clerk {
     #[doc(hidden)]
     pub async fn delete_all_counting(&self, mut keys: Keys, removed: &mut u64) -> Result<()> {
         // The key that equals the prefix could not be named within it.
-        keys.put_behind(&self.prefix);
+        keys.prepend_prefix(&self.prefix);
         let clerk = Self { prefix: Bytes::new(), ..self.with_one_cluster().with_reads(Reads::Newest) };
         let mut scan = Scan { keys, after: None, limit: COUNTED_MAX };
         loop {
@@ -55,7 +55,7 @@ impl Clerk {
                 }
                 // A transaction holds one key and one value, so the two bounds of a range may be too long for it.
                 Err(Error::TooLarge(_)) => {
-                    for pairs in page.pairs.chunks(AT_ONCE) {
+                    for pairs in page.pairs.chunks(DELETES_IN_FLIGHT_MAX) {
                         clerk.delete_each(pairs, removed).await?;
                     }
                 }
@@ -69,13 +69,13 @@ impl Clerk {
     async fn delete_each(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
         let begin = |pair: &Pair| {
             let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
-            Ok((Forget { shared: &self.shared, id: Some(call.0) }, call))
+            Ok((ForgetOnDrop { shared: &self.shared, id: Some(call.0) }, call))
         };
-        let (impatient, mut failed) = (self.resolving(Duration::ZERO), None);
+        let (without_retry, mut failed) = (self.resolving(Duration::ZERO), None);
         for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {
             guard.keep();
             // After one timeout, each further delete would wait out its own.
-            let clerk = if failed.is_some() { &impatient } else { self };
+            let clerk = if failed.is_some() { &without_retry } else { self };
             match clerk.finish_write(call).await.and_then(written).and_then(|written| written.delete()) {
                 Ok(existed) => *removed += u64::from(existed),
                 Err(error) => failed = failed.filter(Error::is_in_doubt).or(Some(error)),

@@ -14,7 +14,7 @@ use crate::kv::{PARTS_MAX, Step, Transaction, VALUE_BYTES_MAX};
 /// The most bytes in one transaction, unless it has only one pair. This much is within the default limits.
 const TRANSACTION_BYTES: usize = VALUE_BYTES_MAX as usize;
 /// Bytes that a put takes in a transaction beyond its key and its value, at most.
-const STEP_BYTES: usize = 12;
+const PUT_OVERHEAD_BYTES: usize = 12;
 /// Short pairs are copied into blocks of this size.
 const BLOCK_BYTES: usize = 64 << 10;
 
@@ -142,28 +142,28 @@ impl Clerk {
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
-        let (mut rows, mut load) = (rows.into_iter(), Load::new(self));
+        let (mut rows, mut load) = (rows.into_iter(), BulkLoad::new(self));
         loop {
             let filled = load.fill(&mut rows);
-            let stored = load.store(matches!(filled, Ok(Filled::Full))).await;
+            let stored = load.store(matches!(filled, Ok(FillOutcome::Full))).await;
             match (stored, filled) {
                 (Err(error), filled) => return Err(load.failed(LoadCause::Map(error), filled.err())),
                 (Ok(()), Err(error)) => return Err(load.failed(LoadCause::Row(error), None)),
-                (Ok(()), Ok(Filled::Ended)) => return Ok(load.stored),
-                (Ok(()), Ok(Filled::Full)) => {}
+                (Ok(()), Ok(FillOutcome::Ended)) => return Ok(load.stored),
+                (Ok(()), Ok(FillOutcome::Full)) => {}
             }
         }
     }
 }
 
-enum Filled {
+enum FillOutcome {
     /// The queue holds a whole transaction.
     Full,
     Ended,
 }
 
 /// A load in progress.
-struct Load {
+struct BulkLoad {
     clerk: Clerk,
     /// The pairs that were taken and are not stored yet.
     queue: VecDeque<(Bytes, Bytes)>,
@@ -179,7 +179,7 @@ struct Load {
     in_doubt: usize,
 }
 
-impl Load {
+impl BulkLoad {
     fn new(clerk: &Clerk) -> Self {
         Self {
             // The rows that are stored would be missing from another cluster.
@@ -198,16 +198,16 @@ impl Load {
         self.queue.len() >= PARTS_MAX || self.queued_bytes >= self.budget
     }
 
-    fn fill<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<Filled, R::Error>
+    fn fill<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<FillOutcome, R::Error>
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
         while !self.is_full() {
-            let Some(row) = rows.next() else { return Ok(Filled::Ended) };
+            let Some(row) = rows.next() else { return Ok(FillOutcome::Ended) };
             let (key, value) = row.into_pair()?;
             self.push(key.as_ref(), value.as_ref());
         }
-        Ok(Filled::Full)
+        Ok(FillOutcome::Full)
     }
 
     fn push(&mut self, key: &[u8], value: &[u8]) {
@@ -241,7 +241,7 @@ impl Load {
             (count, bytes) = (count + 1, bytes + length(pair));
         }
         let puts = self.queue.iter().take(count).cloned();
-        let puts = puts.map(|(key, value)| Step::Put { key, value, life_ms: None });
+        let puts = puts.map(|(key, value)| Step::Put { key, value, ttl_ms: None });
         match self.clerk.apply(Transaction::of(puts.collect())).await {
             Ok(_) => {
                 self.advance(count);
@@ -287,5 +287,5 @@ impl Load {
 }
 
 fn length((key, value): &(Bytes, Bytes)) -> usize {
-    key.len() + value.len() + STEP_BYTES
+    key.len() + value.len() + PUT_OVERHEAD_BYTES
 }

@@ -8,9 +8,9 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use crate::clerk::error::{Error, Result};
-use crate::clerk::machine::{CallId, Ending};
+use crate::clerk::machine::{CallId, CallOutcome};
 use crate::clerk::writes::written;
-use crate::clerk::{Clerk, Forget, copy};
+use crate::clerk::{Clerk, ForgetOnDrop, copy};
 
 /// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
 const IN_FLIGHT_MAX: (usize, usize) = (crate::clerk::WINDOW as usize / 2, 4 << 20);
@@ -54,10 +54,10 @@ impl From<PutManyError> for Error {
 }
 
 /// A put that has no result yet.
-struct Started<'a> {
+struct PutInFlight<'a> {
     key: Bytes,
     bytes: usize,
-    call: Result<(Forget<'a>, (CallId, oneshot::Receiver<Ending>))>,
+    call: Result<(ForgetOnDrop<'a>, (CallId, oneshot::Receiver<CallOutcome>))>,
 }
 
 impl Clerk {
@@ -84,17 +84,17 @@ impl Clerk {
         let mut pairs = pairs.into_iter().map(|(key, value)| (copy(key), copy(value)));
         let (mut results, mut failed, mut next) = (Vec::new(), None, pairs.next());
         let (mut in_flight, mut keys, mut bytes) = (VecDeque::new(), HashSet::new(), 0);
-        let impatient = self.resolving(Duration::ZERO);
+        let without_retry = self.resolving(Duration::ZERO);
         loop {
             let has_room = failed.is_none() && in_flight.len() < IN_FLIGHT_MAX.0 && bytes < IN_FLIGHT_MAX.1;
             if let Some((key, value)) = next.take_if(|(key, _)| has_room && keys.insert(key.clone())) {
                 let length = key.len() + value.len();
                 let call = self.begin_put(&key, &value);
-                let call = call.map(|call| (Forget { shared: &self.shared, id: Some(call.0) }, call));
+                let call = call.map(|call| (ForgetOnDrop { shared: &self.shared, id: Some(call.0) }, call));
                 // A pair that is refused at once ends the input.
                 next = call.is_ok().then(|| pairs.next()).flatten();
                 bytes += length;
-                in_flight.push_back(Started { key, bytes: length, call });
+                in_flight.push_back(PutInFlight { key, bytes: length, call });
                 continue;
             }
             let Some(oldest) = in_flight.pop_front() else { break };
@@ -102,7 +102,7 @@ impl Clerk {
                 Ok((guard, call)) => {
                     guard.keep();
                     // After one timeout, each further put would wait out its own.
-                    let clerk = if failed.is_some() { &impatient } else { self };
+                    let clerk = if failed.is_some() { &without_retry } else { self };
                     clerk.finish_write(call).await.and_then(written).and_then(|written| written.put())
                 }
                 Err(error) => Err(error),

@@ -7,7 +7,7 @@ use raftmap_net::ClientEndpoint;
 use tokio::sync::mpsc;
 
 use super::driver::Connection;
-use super::link::{Handed, Link, LocalServer};
+use super::link::{Link, LocalServer, SendOutcome};
 use crate::clerk::Clerk;
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::{Error, Result};
@@ -19,32 +19,33 @@ use crate::wire::members::Address;
 /// A node that stops at once responds to nothing, so a request that has waited this long is followed by a probe.
 const PROBE_AFTER: Duration = Duration::from_secs(1);
 /// The request id of the probes. Other ids start at 1.
-const PROBE: u64 = 0;
+const PROBE_ID: u64 = 0;
 
 /// Sequential requests to the in-process node. Dropping this disconnects, and the node frees what it holds for the connection.
-pub(crate) struct OwnNode {
+pub(crate) struct LocalNodeConnection {
     link: Arc<dyn LocalServer>,
     responses: mpsc::UnboundedReceiver<Response>,
-    asked: u64,
+    last_request_id: u64,
     deadline: Duration,
 }
 
-impl OwnNode {
+impl LocalNodeConnection {
     pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {
-        self.asked += 1;
-        let (end, mut request) = (Countdown::start(self.deadline), Some(Request { id: self.asked, body }));
+        self.last_request_id += 1;
+        let (end, mut request) =
+            (Countdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
         loop {
             if let Some(request) = request.take()
-                && self.link.send(request) == Handed::Gone
+                && self.link.send(request) == SendOutcome::Gone
             {
                 return Err(Error::Stopped);
             }
             match tokio::time::timeout(PROBE_AFTER.min(end.left()), self.responses.recv()).await {
-                Ok(Some(response)) if response.id == self.asked => return Ok(response.body?),
+                Ok(Some(response)) if response.id == self.last_request_id => return Ok(response.body?),
                 Ok(Some(_probed)) => {}
                 Ok(None) => return Err(Error::Stopped),
                 Err(_) if end.left().is_zero() => return Err(Error::NoAnswer { deadline: self.deadline }),
-                Err(_) => request = Some(Request { id: PROBE, body: Ask::Quota }),
+                Err(_) => request = Some(Request { id: PROBE_ID, body: Ask::Quota }),
             }
         }
     }
@@ -52,11 +53,16 @@ impl OwnNode {
 
 impl Clerk {
     /// A new connection to this client's in-process node, if it has one.
-    pub(crate) fn own_node(&self) -> Option<OwnNode> {
+    pub(crate) fn own_node(&self) -> Option<LocalNodeConnection> {
         let first = self.shared.act(|state, _| state.links.first().cloned().flatten());
         let Connection { link: Link::Local(node), .. } = first? else { return None };
         let (sender, responses) = mpsc::unbounded_channel();
-        Some(OwnNode { link: node.connect(sender)?, responses, asked: 0, deadline: self.deadline })
+        Some(LocalNodeConnection {
+            link: node.connect(sender)?,
+            responses,
+            last_request_id: 0,
+            deadline: self.deadline,
+        })
     }
 
     /// The servers on the network that this client knows, and the endpoint with which it connects to them. A private map has none.

@@ -11,11 +11,13 @@ use tokio::sync::{Notify, oneshot};
 
 use super::flush::Flushers;
 use super::inline::{self, InlineReplica};
-use super::link::{Connector, Handed, Link, Listener, LocalServer};
-use super::shelf::{Borrower, Loan};
-use crate::clerk::fork::Origin;
+use super::link::{ConnectionListener, Connector, Link, LocalServer, SendOutcome};
+use super::shelf::{LentMapReader, Loan};
+use crate::clerk::fork::ProcessOrigin;
 use crate::clerk::machine::id_map::IdMap;
-use crate::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, Unsent};
+use crate::clerk::machine::{
+    CallId, CallOutcome, ClientMachine, Output, Reads, ServerAddress, ServerId, UnsentReason,
+};
 use crate::clerk::{WINDOW, clock};
 use crate::kv::Limits;
 use crate::wire::WireError;
@@ -23,14 +25,14 @@ use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
 
 /// How long a connection outlives its client, so that the request to close the session arrives.
-const LINGER: Duration = Duration::from_secs(1);
+const CLOSE_LINGER: Duration = Duration::from_secs(1);
 
 /// The capacity of the output buffer that is kept after a burst.
-const OUTPUTS_KEPT: usize = 256;
+const OUTPUT_CAPACITY_KEPT: usize = 256;
 
 /// The state that all clones of a client share.
-pub(in crate::clerk) struct Shared {
-    state: Mutex<State>,
+pub(in crate::clerk) struct ClientCore {
+    state: Mutex<DriverState>,
     pub(super) connector: Connector,
     /// Read from a clock that advances during system suspend, because the staleness bound of reads depends on it.
     started: Duration,
@@ -41,35 +43,35 @@ pub(in crate::clerk) struct Shared {
     is_closed: AtomicBool,
     /// Notified when `is_closed` is set.
     closing: Notify,
-    origin: Origin,
+    origin: ProcessOrigin,
     /// What a forked child has in place of `state`, whose lock it may never get: a client that has ended.
-    stand_in: OnceLock<Box<Mutex<State>>>,
-    pub(in crate::clerk) borrower: Borrower,
+    stand_in: OnceLock<Box<Mutex<DriverState>>>,
+    pub(in crate::clerk) borrower: LentMapReader,
     /// The replica of a private map.
     pub(in crate::clerk) replica: OnceLock<Weak<dyn InlineReplica>>,
 }
 
 /// The state machine, with its callers and connections.
-pub(in crate::clerk) struct State {
-    pub(in crate::clerk) machine: Machine,
-    pub(in crate::clerk) callers: IdMap<CallId, oneshot::Sender<Ending>>,
+pub(in crate::clerk) struct DriverState {
+    pub(in crate::clerk) machine: ClientMachine,
+    pub(in crate::clerk) callers: IdMap<CallId, oneshot::Sender<CallOutcome>>,
     pub(in crate::clerk) links: Vec<Option<Connection>>,
     pub(in crate::clerk) next_generation: u64,
     /// An empty buffer for the state machine's outputs.
     outputs: Vec<Output>,
     /// When the timer task wakes.
-    pub(in crate::clerk) armed: Option<Duration>,
+    pub(in crate::clerk) timer_at: Option<Duration>,
     pub(super) flushers: Flushers,
     /// The cluster's limits, which never change, with the count of cluster changes at which they were asked for.
     pub(in crate::clerk) limits: Option<(u64, Limits)>,
     /// Requests that no link has been given yet, in order.
-    unsent: SmallVec<[Sending; 1]>,
+    unsent: SmallVec<[PendingSend; 1]>,
     /// A thread is passing requests to the links. It also takes those that are added meanwhile, so that none overtakes another.
     is_sending: bool,
     /// The client's runtime has shut down, and with it the timer and the connections.
-    pub(in crate::clerk) over: bool,
+    pub(in crate::clerk) has_runtime_ended: bool,
     /// The client is closed for good, and does no more I/O.
-    is_silent: bool,
+    is_shut_down: bool,
 }
 
 /// A connection with its generation number, by which events of an earlier connection are ignored.
@@ -79,10 +81,10 @@ pub(in crate::clerk) struct Connection {
     pub(in crate::clerk) generation: u64,
 }
 
-impl Shared {
+impl ClientCore {
     /// Starts the state machine's timer task. Needs a tokio runtime.
-    pub(in crate::clerk) fn start(machine: Machine, connector: Connector) -> Arc<Self> {
-        let state = State::new(machine);
+    pub(in crate::clerk) fn start(machine: ClientMachine, connector: Connector) -> Arc<Self> {
+        let state = DriverState::new(machine);
         let timer = Arc::new(Notify::new());
         let (started, runtime) = (clock::now(), Handle::current());
         let shared = Arc::new(Self {
@@ -93,12 +95,12 @@ impl Shared {
             runtime,
             is_closed: AtomicBool::new(false),
             closing: Notify::new(),
-            origin: Origin::here(),
+            origin: ProcessOrigin::here(),
             stand_in: OnceLock::new(),
-            borrower: Borrower::default(),
+            borrower: LentMapReader::default(),
             replica: OnceLock::new(),
         });
-        tokio::spawn(run_timer(Clock(Arc::downgrade(&shared)), timer));
+        tokio::spawn(run_timer(TimerGuard(Arc::downgrade(&shared)), timer));
         shared
     }
 
@@ -110,7 +112,10 @@ impl Shared {
     }
 
     /// Applies one input to the state machine, and carries out its outputs.
-    pub(in crate::clerk) fn act<T>(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration) -> T) -> T {
+    pub(in crate::clerk) fn act<T>(
+        self: &Arc<Self>,
+        input: impl FnOnce(&mut DriverState, Duration) -> T,
+    ) -> T {
         let mut state = self.lock();
         self.borrower.report(&mut state.machine);
         let result = input(&mut state, self.now());
@@ -122,7 +127,7 @@ impl Shared {
     }
 
     /// As [`act`](Self::act), for the start of a call without a deadline: a blocking caller may also run the replica.
-    pub(in crate::clerk) fn act_and_serve(self: &Arc<Self>, input: impl FnOnce(&mut State, Duration)) {
+    pub(in crate::clerk) fn act_and_serve(self: &Arc<Self>, input: impl FnOnce(&mut DriverState, Duration)) {
         let Some(replica) = self.replica.get().filter(|_| inline::take_permission()).and_then(Weak::upgrade)
         else {
             return self.act(input);
@@ -131,7 +136,7 @@ impl Shared {
         replica.run_after(&mut || input.take().into_iter().for_each(|input| self.act(input)));
     }
 
-    /// Applies `read` to the map that the in-process node has lent: see [`Borrower::read`].
+    /// Applies `read` to the map that the in-process node has lent: see [`LentMapReader::read`].
     pub(in crate::clerk) fn read_lent<T>(
         &self,
         reads: Reads,
@@ -141,7 +146,7 @@ impl Shared {
         self.borrower.read(reads, bound, || self.now(), read)
     }
 
-    fn carry_out(self: &Arc<Self>, work: Work) {
+    fn carry_out(self: &Arc<Self>, work: PendingIo) {
         if work.rearm {
             self.timer.notify_one();
         }
@@ -152,7 +157,7 @@ impl Shared {
             // A caller that was dropped removes its call itself.
             let _gone = caller.send(ending);
         }
-        for Connecting { server, address, timeout, generation } in work.connects {
+        for PendingConnect { server, address, timeout, generation } in work.connects {
             self.connect(server, address, timeout, generation);
         }
         let mut sends = work.sends;
@@ -165,19 +170,19 @@ impl Shared {
         }
     }
 
-    fn send(self: &Arc<Self>, Sending { server, to, request }: Sending) {
+    fn send(self: &Arc<Self>, PendingSend { server, to, request }: PendingSend) {
         let ids = request.ids();
         let (handed, generation) = match to {
             Some(Connection { link, generation }) => (link.send(request), Some(generation)),
-            None => (Handed::Gone, None),
+            None => (SendOutcome::Gone, None),
         };
         match handed {
-            Handed::Sent => {}
-            Handed::Busy => {
-                self.act(|state, now| ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoRoom)))
+            SendOutcome::Sent => {}
+            SendOutcome::Busy => {
+                self.act(|state, now| ids.for_each(|id| state.machine.unsent(now, id, UnsentReason::NoRoom)))
             }
-            Handed::Gone => self.act(|state, now| {
-                ids.for_each(|id| state.machine.unsent(now, id, Unsent::NoLink));
+            SendOutcome::Gone => self.act(|state, now| {
+                ids.for_each(|id| state.machine.unsent(now, id, UnsentReason::NoLink));
                 state.link_lost(now, server, generation);
             }),
         }
@@ -223,7 +228,7 @@ impl Shared {
     pub(in crate::clerk) fn close(self: &Arc<Self>) {
         self.refuse_calls();
         let links = self.act(|state, _| {
-            state.is_silent = true;
+            state.is_shut_down = true;
             std::mem::take(&mut state.links)
         });
         // Outside the lock: a connection reports its end.
@@ -263,62 +268,62 @@ impl Shared {
     }
 
     /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
-    fn lock(&self) -> MutexGuard<'_, State> {
+    fn lock(&self) -> MutexGuard<'_, DriverState> {
         let state = if self.origin.is_forked() { self.stand_in() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
-    fn stand_in(&self) -> &Mutex<State> {
+    fn stand_in(&self) -> &Mutex<DriverState> {
         self.stand_in.get_or_init(|| {
-            let machine = Machine::new(vec![ServerAddress::Local { alias: None }], WINDOW);
-            Box::new(Mutex::new(State { is_silent: true, ..State::new(machine) }))
+            let machine = ClientMachine::new(vec![ServerAddress::Local { alias: None }], WINDOW);
+            Box::new(Mutex::new(DriverState { is_shut_down: true, ..DriverState::new(machine) }))
         })
     }
 }
 
 /// The I/O that results from an input, to be done outside the lock.
-struct Work {
-    connects: Vec<Connecting>,
-    sends: SmallVec<[Sending; 1]>,
-    endings: Vec<(oneshot::Sender<Ending>, Ending)>,
+struct PendingIo {
+    connects: Vec<PendingConnect>,
+    sends: SmallVec<[PendingSend; 1]>,
+    endings: Vec<(oneshot::Sender<CallOutcome>, CallOutcome)>,
     rearm: bool,
     flusher: Option<Arc<Notify>>,
 }
 
-struct Connecting {
+struct PendingConnect {
     server: ServerId,
     address: Address,
     timeout: Duration,
     generation: u64,
 }
 
-struct Sending {
+struct PendingSend {
     server: ServerId,
     to: Option<Connection>,
     request: Request,
 }
 
-impl State {
-    pub(in crate::clerk) fn new(machine: Machine) -> Self {
+impl DriverState {
+    pub(in crate::clerk) fn new(machine: ClientMachine) -> Self {
         Self {
             machine,
             callers: IdMap::default(),
             links: Vec::new(),
             next_generation: 0,
             outputs: Vec::new(),
-            armed: None,
+            timer_at: None,
             flushers: Flushers::default(),
             limits: None,
             unsent: SmallVec::new(),
             is_sending: false,
-            over: false,
-            is_silent: false,
+            has_runtime_ended: false,
+            is_shut_down: false,
         }
     }
 
-    fn collect(&mut self) -> Work {
-        let mut work = Work {
+    fn collect(&mut self) -> PendingIo {
+        let mut work = PendingIo {
             connects: Vec::new(),
             sends: SmallVec::new(),
             endings: Vec::new(),
@@ -327,7 +332,7 @@ impl State {
         };
         let mut outputs = std::mem::take(&mut self.outputs);
         self.machine.move_outputs(&mut outputs);
-        if self.is_silent {
+        if self.is_shut_down {
             self.callers.clear();
             self.unsent.clear();
             return work;
@@ -338,7 +343,7 @@ impl State {
                     let generation = self.draw_generation();
                     let address = self.machine.address(server).cloned();
                     let timeout = self.machine.handshake(server);
-                    let connecting = |address| Connecting { server, address, timeout, generation };
+                    let connecting = |address| PendingConnect { server, address, timeout, generation };
                     work.connects.extend(address.map(connecting));
                 }
                 Output::Disconnect(server) => {
@@ -348,35 +353,35 @@ impl State {
                 }
                 Output::Send(server, request) => {
                     let to = self.links.get(server.0).cloned().flatten();
-                    self.unsent.push(Sending { server, to, request });
+                    self.unsent.push(PendingSend { server, to, request });
                 }
                 Output::Finish(id, ending) => {
                     work.endings.extend(self.callers.remove(&id).map(|caller| (caller, ending)));
                 }
             }
         }
-        outputs.shrink_to(OUTPUTS_KEPT);
+        outputs.shrink_to(OUTPUT_CAPACITY_KEPT);
         self.outputs = outputs;
-        if self.over {
+        if self.has_runtime_ended {
             // Without a timer and connections, no caller would ever get a response.
             self.callers.clear();
         }
         work.sends = self.take_unsent();
         work.flusher = self.flushers.due(&self.machine);
         let wake = self.machine.wake_at();
-        work.rearm = match (wake, self.armed) {
-            (Some(wake), Some(armed)) => wake < armed,
+        work.rearm = match (wake, self.timer_at) {
+            (Some(wake), Some(timer_at)) => wake < timer_at,
             (Some(_), None) => true,
             (None, _) => false,
         };
         if work.rearm {
-            self.armed = wake;
+            self.timer_at = wake;
         }
         work
     }
 
     /// The requests that this thread is to pass on: none while another thread does.
-    fn take_unsent(&mut self) -> SmallVec<[Sending; 1]> {
+    fn take_unsent(&mut self) -> SmallVec<[PendingSend; 1]> {
         if self.is_sending || self.unsent.is_empty() {
             return SmallVec::new();
         }
@@ -441,7 +446,7 @@ impl State {
 /// Passes a connection's events to the client.
 #[derive(Clone)]
 pub(crate) struct LinkEvents {
-    shared: Weak<Shared>,
+    shared: Weak<ClientCore>,
     server: ServerId,
     generation: u64,
 }
@@ -469,19 +474,19 @@ impl LinkEvents {
     }
 }
 
-impl Listener for LinkEvents {
-    fn heard(&self, response: Result<Response, WireError>) {
+impl ConnectionListener for LinkEvents {
+    fn on_response(&self, response: Result<Response, WireError>) {
         match response {
             Ok(response) => self.responses([response]),
             Err(error) => tracing::warn!(%error, "cannot decode a response"),
         }
     }
 
-    fn heard_all(&self, responses: Vec<Response>) {
+    fn on_responses(&self, responses: Vec<Response>) {
         self.responses(responses);
     }
 
-    fn identified(&self) {
+    fn on_cluster_info_changed(&self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.act(|state, now| {
                 // If the connection is not registered yet, `connected` reads the notice later.
@@ -493,26 +498,28 @@ impl Listener for LinkEvents {
         }
     }
 
-    fn ended(&self) {
+    fn on_closed(&self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.act(|state, now| state.link_lost(now, self.server, Some(self.generation)));
         }
     }
 }
 
-impl Drop for Shared {
+impl Drop for ClientCore {
     fn drop(&mut self) {
         self.timer.notify_one();
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let Some((server, request)) = state.machine.farewell().filter(|_| !state.over) else { return };
+        let Some((server, request)) = state.machine.farewell().filter(|_| !state.has_runtime_ended) else {
+            return;
+        };
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
-        let sent = link.send(request) == Handed::Sent;
+        let sent = link.send(request) == SendOutcome::Sent;
         if let Link::Remote(connection) = link
             && sent
         {
             let kept = (connection, self.connector.clone());
             self.runtime.spawn(async move {
-                tokio::time::sleep(LINGER).await;
+                tokio::time::sleep(CLOSE_LINGER).await;
                 drop(kept);
             });
         }
@@ -520,27 +527,27 @@ impl Drop for Shared {
 }
 
 /// A guard owned by the timer task. If the task is dropped, started or not, while the client exists, the runtime has shut down.
-struct Clock(Weak<Shared>);
+struct TimerGuard(Weak<ClientCore>);
 
-impl Drop for Clock {
+impl Drop for TimerGuard {
     fn drop(&mut self) {
         if let Some(shared) = self.0.upgrade() {
-            shared.act(|state, _| state.over = true);
+            shared.act(|state, _| state.has_runtime_ended = true);
         }
     }
 }
 
 /// Ticks the state machine when it is due, until the client is dropped. Holds only a weak reference while it sleeps.
-async fn run_timer(clock: Clock, timer: Arc<Notify>) {
+async fn run_timer(clock: TimerGuard, timer: Arc<Notify>) {
     loop {
         let Some(strong) = clock.0.upgrade() else { return };
         let wait = {
             let mut state = strong.lock();
-            if state.is_silent {
+            if state.is_shut_down {
                 return;
             }
-            state.armed = state.machine.wake_at();
-            state.armed.map(|at| at.saturating_sub(strong.now()))
+            state.timer_at = state.machine.wake_at();
+            state.timer_at.map(|at| at.saturating_sub(strong.now()))
         };
         if wait == Some(Duration::ZERO) {
             strong.act(|state, now| state.machine.tick(now));

@@ -8,27 +8,27 @@ use std::sync::{Arc, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
-use super::driver::{Shared, State};
-use crate::clerk::machine::Machine;
+use super::driver::{ClientCore, DriverState};
+use crate::clerk::machine::ClientMachine;
 
 /// Where the batches of a task go.
 #[derive(Clone, Copy, Debug)]
-pub(in crate::clerk) enum Route {
+pub(in crate::clerk) enum FlushRoute {
     Remote,
     InProcess,
 }
 
-/// The running tasks, by [`Route`].
+/// The running tasks, by [`FlushRoute`].
 #[derive(Default)]
-pub(super) struct Flushers([Option<Flusher>; 2]);
+pub(super) struct Flushers([Option<FlusherHandle>; 2]);
 
-struct Flusher {
+struct FlusherHandle {
     wake: Arc<Notify>,
     /// The task has been woken, and has not flushed yet.
     is_woken: bool,
 }
 
-impl Drop for Flusher {
+impl Drop for FlusherHandle {
     /// Lets the task see that its client is gone.
     fn drop(&mut self) {
         self.wake.notify_one();
@@ -37,7 +37,7 @@ impl Drop for Flusher {
 
 impl Flushers {
     /// The task that must be woken for the open batch. Where the node's runtime has ended, the other task stands in.
-    pub(super) fn due(&mut self, machine: &Machine) -> Option<Arc<Notify>> {
+    pub(super) fn due(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
         let is_in_process = machine.address(machine.unflushed_server()?).is_none();
         let [remote, in_process] = &mut self.0;
         let flusher = in_process.as_mut().filter(|_| is_in_process).or(remote.as_mut())?;
@@ -46,22 +46,22 @@ impl Flushers {
 }
 
 /// Starts the task for one route. Concurrent writes share requests from then on.
-pub(in crate::clerk) fn start(shared: &Arc<Shared>, route: Route, runtime: &Handle) {
+pub(in crate::clerk) fn start(shared: &Arc<ClientCore>, route: FlushRoute, runtime: &Handle) {
     let wake = Arc::new(Notify::new());
     shared.act(|state, _| {
-        state.flushers.0[route as usize] = Some(Flusher { wake: wake.clone(), is_woken: false });
+        state.flushers.0[route as usize] = Some(FlusherHandle { wake: wake.clone(), is_woken: false });
         state.machine.use_batches(true);
     });
-    runtime.spawn(Task { shared: Arc::downgrade(shared), route }.run(wake));
+    runtime.spawn(FlushTask { shared: Arc::downgrade(shared), route }.run(wake));
 }
 
 /// Dropped when its client or its runtime has ended.
-struct Task {
-    shared: Weak<Shared>,
-    route: Route,
+struct FlushTask {
+    shared: Weak<ClientCore>,
+    route: FlushRoute,
 }
 
-impl Task {
+impl FlushTask {
     async fn run(self, wake: Arc<Notify>) {
         loop {
             wake.notified().await;
@@ -78,7 +78,7 @@ impl Task {
     }
 
     /// Sends the open batch, unless its size has changed, which is then updated. Returns whether nothing is left to send.
-    fn flush_unless_grown(&self, state: &mut State, size: &mut usize) -> bool {
+    fn flush_unless_grown(&self, state: &mut DriverState, size: &mut usize) -> bool {
         let before = std::mem::replace(size, state.machine.unflushed());
         let is_done = *size == 0 || *size == before;
         if let Some(flusher) = state.flushers.0[self.route as usize].as_mut().filter(|_| is_done) {
@@ -89,7 +89,7 @@ impl Task {
     }
 }
 
-impl Drop for Task {
+impl Drop for FlushTask {
     fn drop(&mut self) {
         if let Some(shared) = self.shared.upgrade() {
             shared.act(|state, _| state.flushers.0[self.route as usize] = None);

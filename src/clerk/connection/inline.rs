@@ -19,13 +19,13 @@ thread_local! {
 /// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
 #[inline]
 pub(crate) fn allow<T>(call: impl FnOnce() -> T) -> T {
-    struct Restore(bool);
-    impl Drop for Restore {
+    struct RestoreOnDrop(bool);
+    impl Drop for RestoreOnDrop {
         fn drop(&mut self) {
             MAY_BLOCK.set(self.0);
         }
     }
-    let _outer_call = Restore(MAY_BLOCK.replace(true));
+    let _outer_call = RestoreOnDrop(MAY_BLOCK.replace(true));
     call()
 }
 

@@ -8,10 +8,10 @@ use raftmap_net::{ClientEndpoint, Identity, Limits, TlsError};
 use tokio::runtime::{self, Handle};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::pool::{Lines, Place};
-use crate::clerk::fork::Origin;
+use super::pool::{ConnectionPool, ConnectionSlot};
+use crate::clerk::fork::ProcessOrigin;
 use crate::clerk::machine::ServerInfo;
-use crate::clerk::machine::servers::{Cause, Unreached};
+use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::WireError;
 use crate::wire::client::{Request, Response};
 use crate::wire::members::Address;
@@ -24,7 +24,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The result of passing a request to a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Handed {
+pub(crate) enum SendOutcome {
     /// Sent, but it may be lost with the connection.
     Sent,
     /// Not sent: the send queue is full. Retry later.
@@ -34,21 +34,21 @@ pub(crate) enum Handed {
 }
 
 /// Receives the events of a connection.
-pub(crate) trait Listener: Send + Sync + 'static {
+pub(crate) trait ConnectionListener: Send + Sync + 'static {
     /// A response arrived, or bytes that do not decode as one.
-    fn heard(&self, response: Result<Response, WireError>);
+    fn on_response(&self, response: Result<Response, WireError>);
     /// Several responses arrived together.
-    fn heard_all(&self, responses: Vec<Response>) {
-        responses.into_iter().for_each(|response| self.heard(Ok(response)));
+    fn on_responses(&self, responses: Vec<Response>) {
+        responses.into_iter().for_each(|response| self.on_response(Ok(response)));
     }
     /// The server's cluster id has changed: [`Link::info`] has the new one.
-    fn identified(&self) {}
-    fn ended(&self);
+    fn on_cluster_info_changed(&self) {}
+    fn on_closed(&self);
 }
 
 /// The in-process node.
 pub(crate) trait LocalServer: Send + Sync {
-    fn send(&self, request: Request) -> Handed;
+    fn send(&self, request: Request) -> SendOutcome;
 
     /// The node's current cluster id and restore epoch.
     fn info(&self) -> ServerInfo {
@@ -65,57 +65,57 @@ pub(crate) trait LocalServer: Send + Sync {
 #[derive(Clone)]
 pub(crate) enum Link {
     Local(Arc<dyn LocalServer>),
-    Remote(Arc<Place>),
+    Remote(Arc<ConnectionSlot>),
 }
 
 impl Link {
-    pub(crate) fn send(&self, request: Request) -> Handed {
+    pub(crate) fn send(&self, request: Request) -> SendOutcome {
         match self {
-            Self::Local(door) => door.send(request),
-            Self::Remote(place) => place.send(request),
+            Self::Local(node) => node.send(request),
+            Self::Remote(slot) => slot.send(request),
         }
     }
 
     /// What the server last reported about its cluster.
     pub(crate) fn info(&self) -> ServerInfo {
         match self {
-            Self::Local(door) => door.info(),
-            Self::Remote(place) => place.info(),
+            Self::Local(node) => node.info(),
+            Self::Remote(slot) => slot.info(),
         }
     }
 
     /// Makes the next connection to this server a new one, with a new welcome: a server that was empty may have caught up since.
     pub(crate) fn shun(&self) {
-        if let Self::Remote(place) = self {
-            place.shun();
+        if let Self::Remote(slot) = self {
+            slot.shun();
         }
     }
 }
 
 /// Opens connections, all under one certificate. Clones share them.
 #[derive(Clone, Debug)]
-pub(crate) struct Connector(Arc<Inner>);
+pub(crate) struct Connector(Arc<ConnectorInner>);
 
 #[derive(Debug)]
-struct Inner {
+struct ConnectorInner {
     /// `None` for the client of a private map.
     endpoint: Option<ClientEndpoint>,
-    lines: Lines,
+    pool: ConnectionPool,
 }
 
 /// The connectors of remote clients, by runtime and identity, for reuse by later clients.
-static SHARED: Mutex<Vec<(runtime::Id, Identity, Weak<Inner>)>> = Mutex::new(Vec::new());
-/// The process that first used [`SHARED`].
-static SHARED_IN: LazyLock<Origin> = LazyLock::new(Origin::here);
+static SHARED_CONNECTORS: Mutex<Vec<(runtime::Id, Identity, Weak<ConnectorInner>)>> = Mutex::new(Vec::new());
+/// The process that first used [`SHARED_CONNECTORS`].
+static SHARED_CONNECTORS_ORIGIN: LazyLock<ProcessOrigin> = LazyLock::new(ProcessOrigin::here);
 
 impl Connector {
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
-        Self(Arc::new(Inner { endpoint: Some(endpoint), lines: Lines::default() }))
+        Self(Arc::new(ConnectorInner { endpoint: Some(endpoint), pool: ConnectionPool::default() }))
     }
 
     /// A connector that reaches nobody.
     pub(crate) fn offline() -> Self {
-        Self(Arc::new(Inner { endpoint: None, lines: Lines::default() }))
+        Self(Arc::new(ConnectorInner { endpoint: None, pool: ConnectionPool::default() }))
     }
 
     pub(crate) fn endpoint(&self) -> Option<ClientEndpoint> {
@@ -124,14 +124,14 @@ impl Connector {
 
     /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.
     pub(crate) fn shared(identity: Identity) -> Result<Self, TlsError> {
-        let (runtime, may_be_orphaned) = (Handle::current(), SHARED_IN.is_forked());
-        let mut shared = match SHARED.try_lock() {
+        let (runtime, may_be_orphaned) = (Handle::current(), SHARED_CONNECTORS_ORIGIN.is_forked());
+        let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,
             // The holder may be a thread of the parent, which never unlocks here.
             Err(_) if may_be_orphaned => {
                 return Ok(Self::new(ClientEndpoint::new(identity, Limits::default(), &runtime)?));
             }
-            Err(_) => SHARED.lock().unwrap_or_else(PoisonError::into_inner),
+            Err(_) => SHARED_CONNECTORS.lock().unwrap_or_else(PoisonError::into_inner),
         };
         shared.retain(|(_, _, inner)| inner.strong_count() > 0);
         let same = shared.iter().filter(|(at, shown, _)| *at == runtime.id() && shown.passes_for(&identity));
@@ -151,11 +151,13 @@ impl Connector {
         &self,
         name: &Address,
         timeout: Duration,
-        listener: impl Listener + Clone,
-    ) -> Result<(Link, SocketAddr), Unreached> {
+        listener: impl ConnectionListener + Clone,
+    ) -> Result<(Link, SocketAddr), ConnectFailure> {
         let found = tokio::time::timeout(LOOKUP_TIMEOUT, tokio::net::lookup_host(name.as_str())).await;
-        let unknown =
-            |why: &str| Unreached { why: format!("{name} cannot be resolved: {why}"), cause: Cause::Silence };
+        let unknown = |why: &str| ConnectFailure {
+            why: format!("{name} cannot be resolved: {why}"),
+            cause: ConnectFailureKind::Silence,
+        };
         let found = found.map_err(|_| unknown("no answer from the name service"))?;
         let found: Vec<SocketAddr> =
             found.map_err(|error| unknown(&error.to_string()))?.take(ADDRESSES_MAX).collect();
@@ -176,12 +178,15 @@ impl Connector {
         &self,
         address: SocketAddr,
         timeout: Duration,
-        listener: impl Listener,
-    ) -> Result<Link, Unreached> {
-        let Inner { endpoint: Some(endpoint), lines } = &*self.0 else {
-            return Err(Unreached { why: "a private map has no network".into(), cause: Cause::Silence });
+        listener: impl ConnectionListener,
+    ) -> Result<Link, ConnectFailure> {
+        let ConnectorInner { endpoint: Some(endpoint), pool } = &*self.0 else {
+            return Err(ConnectFailure {
+                why: "a private map has no network".into(),
+                cause: ConnectFailureKind::Silence,
+            });
         };
-        let place = lines.connect(endpoint, address, timeout, listener).await?;
-        Ok(Link::Remote(Arc::new(place)))
+        let slot = pool.connect(endpoint, address, timeout, listener).await?;
+        Ok(Link::Remote(Arc::new(slot)))
     }
 }

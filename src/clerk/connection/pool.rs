@@ -1,7 +1,7 @@
-//! The connection pool. Clients in one process share a connection (a `Line`), so that their concurrent requests leave in one
+//! The connection pool. Clients in one process share a connection (a `SharedConnection`), so that their concurrent requests leave in one
 //! packet: a packet costs both ends as much as several requests.
 //!
-//! Sessions stay separate. Request ids are multiplexed by the number of the client's slot (a `Place`) on the connection.
+//! Sessions stay separate. Request ids are multiplexed by the number of the client's slot (a `ConnectionSlot`) on the connection.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -11,157 +11,161 @@ use std::time::Duration;
 use bytes::Bytes;
 use raftmap_net::{ClientConnection, ClientEndpoint, ConnectError, ReplyHandler, SendError};
 
-use super::link::{Handed, Listener};
+use super::link::{ConnectionListener, SendOutcome};
 use crate::clerk::machine::ServerInfo;
-use crate::clerk::machine::servers::{Cause, Unreached};
+use crate::clerk::machine::servers::{ConnectFailure, ConnectFailureKind};
 use crate::wire::client::{
     ClientHello, NodeCluster, Request, Response, Welcome, decode_response, encode_request,
 };
 use crate::wire::{WireError, pack};
 
 /// Clients per connection. With more, they would wait long for each other's large values.
-const CLERKS_MAX: usize = 8;
+const CLIENTS_PER_CONNECTION_MAX: usize = 8;
 /// Slots that one connection ever assigns. No slot is reused, so a late response cannot reach another client.
-const PLACES_MAX: u64 = 1 << 16;
+const SLOTS_MAX: u64 = 1 << 16;
 /// A request id holds the slot number in the bits above the client's own id.
-const PLACE_SHIFT: u32 = 48;
+const SLOT_SHIFT: u32 = 48;
 
 const _: () = assert!(raftmap_net::PACK_BYTES_MAX <= pack::BYTES_MAX);
 
-/// A group of up to `CLERKS_MAX` waiting clients, of which one dials at a time. If each of thousands of clients ran its own
+/// A group of up to `CLIENTS_PER_CONNECTION_MAX` waiting clients, of which one dials at a time. If each of thousands of clients ran its own
 /// handshake, all would time out.
-type Party = tokio::sync::Mutex<()>;
+type DialGroup = tokio::sync::Mutex<()>;
 
 /// The open connections, by server address.
 #[derive(Debug, Default)]
-pub(in crate::clerk) struct Lines {
-    standing: Mutex<BTreeMap<SocketAddr, Vec<Weak<Line>>>>,
+pub(in crate::clerk) struct ConnectionPool {
+    open: Mutex<BTreeMap<SocketAddr, Vec<Weak<SharedConnection>>>>,
     /// For each address, the latest group that waits for a connection.
-    parties: Mutex<BTreeMap<SocketAddr, Weak<Party>>>,
+    dial_groups: Mutex<BTreeMap<SocketAddr, Weak<DialGroup>>>,
 }
 
-impl Lines {
+impl ConnectionPool {
     /// Takes a slot on an open connection to `address` that has room, or on a new one. The slot's events go to `listener`.
     pub(in crate::clerk) async fn connect(
         &self,
         endpoint: &ClientEndpoint,
         address: SocketAddr,
         timeout: Duration,
-        listener: impl Listener,
-    ) -> Result<Place, Unreached> {
-        let listener: Arc<dyn Listener> = Arc::new(listener);
-        if let Some(place) = self.join(address, &listener) {
-            return Ok(place);
+        listener: impl ConnectionListener,
+    ) -> Result<ConnectionSlot, ConnectFailure> {
+        let listener: Arc<dyn ConnectionListener> = Arc::new(listener);
+        if let Some(slot) = self.join(address, &listener) {
+            return Ok(slot);
         }
-        let party = self.party(address);
-        let turn = tokio::time::timeout(timeout, party.lock()).await;
-        if let Some(place) = self.join(address, &listener) {
-            return Ok(place);
+        let group = self.party(address);
+        let turn = tokio::time::timeout(timeout, group.lock()).await;
+        if let Some(slot) = self.join(address, &listener) {
+            return Ok(slot);
         }
         let _turn = turn.map_err(|_| ConnectError::Timeout { addr: address, timeout })?;
-        let line = Arc::new(Line::dial(endpoint, address, timeout).await?);
+        let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
         // Join before publishing the connection, or other clients could take all slots.
-        let place = line.join(&listener);
-        lock(&self.standing).entry(address).or_default().push(Arc::downgrade(&line));
-        place.ok_or_else(|| Unreached {
+        let slot = shared.join(&listener);
+        lock(&self.open).entry(address).or_default().push(Arc::downgrade(&shared));
+        slot.ok_or_else(|| ConnectFailure {
             why: format!("{address} closed the connection"),
-            cause: Cause::Refusal,
+            cause: ConnectFailureKind::Refusal,
         })
     }
 
-    fn party(&self, address: SocketAddr) -> Arc<Party> {
-        let mut parties = lock(&self.parties);
-        parties.retain(|_, party| (1..CLERKS_MAX).contains(&party.strong_count()));
-        let party = parties.get(&address).and_then(Weak::upgrade).unwrap_or_default();
-        parties.insert(address, Arc::downgrade(&party));
-        party
+    fn party(&self, address: SocketAddr) -> Arc<DialGroup> {
+        let mut dial_groups = lock(&self.dial_groups);
+        dial_groups.retain(|_, group| (1..CLIENTS_PER_CONNECTION_MAX).contains(&group.strong_count()));
+        let group = dial_groups.get(&address).and_then(Weak::upgrade).unwrap_or_default();
+        dial_groups.insert(address, Arc::downgrade(&group));
+        group
     }
 
-    fn join(&self, address: SocketAddr, listener: &Arc<dyn Listener>) -> Option<Place> {
-        let mut all = lock(&self.standing);
-        let lines = all.get_mut(&address)?;
-        let place = join_one(lines, listener);
-        if lines.is_empty() {
+    fn join(&self, address: SocketAddr, listener: &Arc<dyn ConnectionListener>) -> Option<ConnectionSlot> {
+        let mut all = lock(&self.open);
+        let connections = all.get_mut(&address)?;
+        let slot = join_one(connections, listener);
+        if connections.is_empty() {
             all.remove(&address);
         }
-        place
+        slot
     }
 }
 
-impl From<ConnectError> for Unreached {
+impl From<ConnectError> for ConnectFailure {
     fn from(error: ConnectError) -> Self {
         let cause = match error {
-            _ if error.is_revoked() => Cause::Revoked,
-            _ if error.is_about_identity() => Cause::Stranger,
-            ConnectError::Refused { .. } => Cause::Refusal,
-            _ => Cause::Silence,
+            _ if error.is_revoked() => ConnectFailureKind::Revoked,
+            _ if error.is_about_identity() => ConnectFailureKind::Stranger,
+            ConnectError::Refused { .. } => ConnectFailureKind::Refusal,
+            _ => ConnectFailureKind::Silence,
         };
         Self { why: crate::clerk::error::chain(&error), cause }
     }
 }
 
-fn join_one(lines: &mut Vec<Weak<Line>>, listener: &Arc<dyn Listener>) -> Option<Place> {
-    lines.retain(|line| line.strong_count() > 0);
-    lines.iter().filter_map(Weak::upgrade).find_map(|line| line.join(listener))
+fn join_one(
+    connections: &mut Vec<Weak<SharedConnection>>,
+    listener: &Arc<dyn ConnectionListener>,
+) -> Option<ConnectionSlot> {
+    connections.retain(|shared| shared.strong_count() > 0);
+    connections.iter().filter_map(Weak::upgrade).find_map(|shared| shared.join(listener))
 }
 
 #[derive(Debug)]
-struct Line {
+struct SharedConnection {
     connection: ClientConnection,
-    clerks: Arc<Mutex<Clerks>>,
+    slots: Arc<Mutex<SlotTable>>,
     welcome: Welcome,
 }
 
-impl Line {
+impl SharedConnection {
     async fn dial(
         endpoint: &ClientEndpoint,
         address: SocketAddr,
         timeout: Duration,
-    ) -> Result<Self, Unreached> {
-        let malformed = |error: WireError| Unreached { why: error.to_string(), cause: Cause::Refusal };
+    ) -> Result<Self, ConnectFailure> {
+        let malformed =
+            |error: WireError| ConnectFailure { why: error.to_string(), cause: ConnectFailureKind::Refusal };
         let hello = ClientHello::OURS.encode().map_err(malformed)?;
-        let clerks = Arc::new(Mutex::new(Clerks::default()));
-        let replies = Replies(clerks.clone());
+        let slots = Arc::new(Mutex::new(SlotTable::default()));
+        let replies = ResponseRouter(slots.clone());
         let connection = endpoint.connect(address, hello, replies, timeout).await?;
         let welcome = Welcome::decode(connection.hello()).map_err(malformed)?;
-        Ok(Self { connection, clerks, welcome })
+        Ok(Self { connection, slots, welcome })
     }
 
     /// `None` if the connection is full or closed.
-    fn join(self: &Arc<Self>, listener: &Arc<dyn Listener>) -> Option<Place> {
-        let number = lock(&self.clerks).add(listener)?;
-        Some(Place { line: self.clone(), number })
+    fn join(self: &Arc<Self>, listener: &Arc<dyn ConnectionListener>) -> Option<ConnectionSlot> {
+        let number = lock(&self.slots).add(listener)?;
+        Some(ConnectionSlot { shared: self.clone(), number })
     }
 }
 
 /// A client's slot on a shared connection. Dropping the last slot closes the connection.
 #[derive(Debug)]
-pub(crate) struct Place {
-    line: Arc<Line>,
+pub(crate) struct ConnectionSlot {
+    shared: Arc<SharedConnection>,
     number: u64,
 }
 
-impl Place {
+impl ConnectionSlot {
     /// What the server last reported about its cluster.
     pub(in crate::clerk) fn info(&self) -> ServerInfo {
         let Welcome { era, cluster, timing, .. } =
-            lock(&self.line.clerks).notice.unwrap_or(self.line.welcome);
+            lock(&self.shared.slots).notice.unwrap_or(self.shared.welcome);
         ServerInfo { era: Some(era), cluster, is_since_0_4: timing.is_some() }
     }
 
     /// What the server said when the connection began.
     pub(in crate::clerk) fn welcome(&self) -> Welcome {
-        self.line.welcome
+        self.shared.welcome
     }
 
     /// Stops the connection from assigning further slots.
     pub(in crate::clerk) fn shun(&self) {
-        lock(&self.line.clerks).next = PLACES_MAX;
+        lock(&self.shared.slots).next = SLOTS_MAX;
     }
 
-    pub(in crate::clerk) fn send(&self, request: Request) -> Handed {
-        let request = Request { id: request.id | self.number << PLACE_SHIFT, ..request };
-        let Line { connection, welcome, .. } = &*self.line;
+    pub(in crate::clerk) fn send(&self, request: Request) -> SendOutcome {
+        let request = Request { id: request.id | self.number << SLOT_SHIFT, ..request };
+        let SharedConnection { connection, welcome, .. } = &*self.shared;
         let length = request.approximate_len();
         let takes_packs = welcome.cluster != NodeCluster::Untold && length <= pack::MESSAGE_MAX;
         let mut packed = Vec::with_capacity(if takes_packs { length } else { 0 });
@@ -173,21 +177,21 @@ impl Place {
                 Err(error) => {
                     // Calls are validated before they are sent. If an invalid one gets here, the connection is not at fault.
                     tracing::warn!(%error, "a request cannot be sent");
-                    return Handed::Busy;
+                    return SendOutcome::Busy;
                 }
             }
         };
         match sent {
-            Ok(()) => Handed::Sent,
-            Err(SendError::Busy) => Handed::Busy,
-            Err(SendError::Closed) => Handed::Gone,
+            Ok(()) => SendOutcome::Sent,
+            Err(SendError::Busy) => SendOutcome::Busy,
+            Err(SendError::Closed) => SendOutcome::Gone,
         }
     }
 }
 
-impl Drop for Place {
+impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let left = lock(&self.line.clerks).here.remove(&self.number);
+        let left = lock(&self.shared.slots).listeners.remove(&self.number);
         // Dropped outside the lock: the listener may hold the last reference to other state.
         drop(left);
     }
@@ -195,54 +199,54 @@ impl Drop for Place {
 
 /// The listeners of one connection, by slot.
 #[derive(Default)]
-struct Clerks {
-    here: BTreeMap<u64, Arc<dyn Listener>>,
+struct SlotTable {
+    listeners: BTreeMap<u64, Arc<dyn ConnectionListener>>,
     next: u64,
-    over: bool,
+    is_closed: bool,
     /// The latest notice, which supersedes the connection's welcome.
     notice: Option<Welcome>,
 }
 
-impl std::fmt::Debug for Clerks {
+impl std::fmt::Debug for SlotTable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Clerks").field("here", &self.here.len()).finish_non_exhaustive()
+        f.debug_struct("Clerks").field("here", &self.listeners.len()).finish_non_exhaustive()
     }
 }
 
-impl Clerks {
-    fn add(&mut self, listener: &Arc<dyn Listener>) -> Option<u64> {
-        if self.over || self.here.len() >= CLERKS_MAX || self.next >= PLACES_MAX {
+impl SlotTable {
+    fn add(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
+        if self.is_closed || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX || self.next >= SLOTS_MAX {
             return None;
         }
-        let place = self.next;
+        let slot = self.next;
         self.next += 1;
-        self.here.insert(place, listener.clone());
-        Some(place)
+        self.listeners.insert(slot, listener.clone());
+        Some(slot)
     }
 }
 
 /// The response id that nodes of 0.1.0 use for a request that they cannot decode.
-const UNREAD: u64 = 0;
+const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-struct Replies(Arc<Mutex<Clerks>>);
+struct ResponseRouter(Arc<Mutex<SlotTable>>);
 
-impl Replies {
+impl ResponseRouter {
     /// Gives each client its responses in one call.
     fn pass_on(&self, mut responses: Vec<Response>) {
         while let Some(first) = responses.first() {
-            let place = first.id >> PLACE_SHIFT;
+            let slot = first.id >> SLOT_SHIFT;
             let mut own: Vec<_> =
-                responses.extract_if(.., |response| response.id >> PLACE_SHIFT == place).collect();
-            own.iter_mut().for_each(|response| response.id &= (1 << PLACE_SHIFT) - 1);
-            let listener = lock(&self.0).here.get(&place).cloned();
+                responses.extract_if(.., |response| response.id >> SLOT_SHIFT == slot).collect();
+            own.iter_mut().for_each(|response| response.id &= (1 << SLOT_SHIFT) - 1);
+            let listener = lock(&self.0).listeners.get(&slot).cloned();
             if let Some(listener) = listener {
-                listener.heard_all(own);
+                listener.on_responses(own);
             }
         }
     }
 }
 
-impl ReplyHandler for Replies {
+impl ReplyHandler for ResponseRouter {
     fn reply(&mut self, payload: Bytes) {
         if let Some(messages) = pack::messages(&payload) {
             let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
@@ -251,18 +255,18 @@ impl ReplyHandler for Replies {
             return self.pass_on(responses.collect());
         }
         match decode_response(&payload) {
-            Ok(response) if response.id != UNREAD => self.pass_on(vec![response]),
+            Ok(response) if response.id != UNDECODABLE_REQUEST_ID => self.pass_on(vec![response]),
             // A notice concerns all clients, and any other such message cannot be attributed to one: broadcast both.
             _ => {
                 let notice = Welcome::decode_notice(&payload);
                 let all: Vec<_> = {
-                    let mut clerks = lock(&self.0);
-                    clerks.notice = notice.or(clerks.notice);
-                    clerks.here.values().cloned().collect()
+                    let mut slots = lock(&self.0);
+                    slots.notice = notice.or(slots.notice);
+                    slots.listeners.values().cloned().collect()
                 };
                 all.iter().for_each(|listener| match notice {
-                    Some(_) => listener.identified(),
-                    None => listener.heard(decode_response(&payload)),
+                    Some(_) => listener.on_cluster_info_changed(),
+                    None => listener.on_response(decode_response(&payload)),
                 });
             }
         }
@@ -271,11 +275,11 @@ impl ReplyHandler for Replies {
     fn closed(&mut self, reason: String) {
         tracing::debug!(reason, "connection closed");
         let left = {
-            let mut clerks = lock(&self.0);
-            clerks.over = true;
-            std::mem::take(&mut clerks.here)
+            let mut slots = lock(&self.0);
+            slots.is_closed = true;
+            std::mem::take(&mut slots.listeners)
         };
-        left.into_values().for_each(|listener| listener.ended());
+        left.into_values().for_each(|listener| listener.on_closed());
     }
 }
 
@@ -290,53 +294,53 @@ mod tests {
     use crate::wire::client::{Refusal, encode_response};
 
     #[derive(Default)]
-    struct Heard(Mutex<Vec<String>>);
+    struct RecordingListener(Mutex<Vec<String>>);
 
-    impl Listener for Heard {
-        fn heard(&self, response: Result<Response, WireError>) {
+    impl ConnectionListener for RecordingListener {
+        fn on_response(&self, response: Result<Response, WireError>) {
             lock(&self.0).push(response.map_or("noise".into(), |response| response.id.to_string()));
         }
 
-        fn ended(&self) {
+        fn on_closed(&self) {
             lock(&self.0).push("end".into());
         }
     }
 
-    fn response(place: u64, id: u64) -> Bytes {
-        encode_response(&Response { id: place << PLACE_SHIFT | id, body: Err(Refusal::Busy) }).unwrap()
+    fn response(slot: u64, id: u64) -> Bytes {
+        encode_response(&Response { id: slot << SLOT_SHIFT | id, body: Err(Refusal::Busy) }).unwrap()
     }
 
     #[test]
     fn each_clerk_hears_its_own_answers_and_all_hear_the_end() {
-        let clerks = Arc::new(Mutex::new(Clerks::default()));
-        let heard = [(); 3].map(|()| Arc::new(Heard::default()));
-        let join = |one: &Arc<Heard>| {
-            let listener: Arc<dyn Listener> = one.clone();
-            lock(&clerks).add(&listener)
+        let slots = Arc::new(Mutex::new(SlotTable::default()));
+        let heard = [(); 3].map(|()| Arc::new(RecordingListener::default()));
+        let join = |one: &Arc<RecordingListener>| {
+            let listener: Arc<dyn ConnectionListener> = one.clone();
+            lock(&slots).add(&listener)
         };
         assert_eq!([join(&heard[0]), join(&heard[1])], [Some(0), Some(1)]);
-        let mut replies = Replies(clerks.clone());
+        let mut replies = ResponseRouter(slots.clone());
         replies.reply(response(1, 5));
         replies.reply(response(0, 5));
-        lock(&clerks).here.remove(&0);
+        lock(&slots).listeners.remove(&0);
         // Its place is never another's: this answer comes too late for anybody.
         assert_eq!(join(&heard[2]), Some(2));
         replies.reply(response(0, 6));
         replies.reply(Bytes::from_static(b"\xff"));
         replies.closed("done".into());
         assert_eq!(join(&heard[0]), None, "nobody would tell of its end");
-        let words = heard.map(|one| lock(&one.0).join(" "));
-        assert_eq!(words, ["5", "5 noise end", "noise end"]);
+        let events = heard.map(|one| lock(&one.0).join(" "));
+        assert_eq!(events, ["5", "5 noise end", "noise end"]);
     }
 
     #[test]
     fn a_line_has_room_for_a_few_and_is_given_up_at_last() {
-        let mut clerks = Clerks::default();
-        let listener: Arc<dyn Listener> = Arc::new(Heard::default());
-        let taken = (0..=CLERKS_MAX as u64).map(|_| clerks.add(&listener)).collect::<Vec<_>>();
-        assert_eq!(taken.iter().flatten().count(), CLERKS_MAX);
-        clerks.here.clear();
-        clerks.next = PLACES_MAX;
-        assert_eq!(clerks.add(&listener), None);
+        let mut slots = SlotTable::default();
+        let listener: Arc<dyn ConnectionListener> = Arc::new(RecordingListener::default());
+        let taken = (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.add(&listener)).collect::<Vec<_>>();
+        assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
+        slots.listeners.clear();
+        slots.next = SLOTS_MAX;
+        assert_eq!(slots.add(&listener), None);
     }
 }

@@ -9,35 +9,35 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use raftmap_storage::types::Index;
 
-use crate::clerk::machine::{Lent, Machine, ReadFloor, Reads};
+use crate::clerk::machine::{ClientMachine, LentMap, ReadFloor, Reads};
 
 /// The counters of reads. Threads take them in turn, and share one only beyond this many.
-const STRIPES: usize = 16;
+const READ_COUNTER_STRIPES: usize = 16;
 
 /// Holds a node's lent map.
 #[derive(Debug, Default)]
-pub(crate) struct Shelf {
+pub(crate) struct LentMapCell {
     loan: ArcSwapOption<Loan>,
     is_closed: AtomicBool,
-    reads: [Stripe; STRIPES],
+    reads: [ReadCounterStripe; READ_COUNTER_STRIPES],
 }
 
 // A lent map never changes, and is replaced in one step.
-impl RefUnwindSafe for Shelf {}
+impl RefUnwindSafe for LentMapCell {}
 
 #[derive(Debug)]
 pub(in crate::clerk) struct Loan {
-    pub(in crate::clerk) lent: Lent,
+    pub(in crate::clerk) lent: LentMap,
     pub(in crate::clerk) since: Instant,
 }
 
 #[derive(Debug, Default)]
 #[repr(align(128))]
-struct Stripe(AtomicU64);
+struct ReadCounterStripe(AtomicU64);
 
-impl Shelf {
+impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
-    pub(crate) fn put(&self, lent: Option<Lent>) {
+    pub(crate) fn put(&self, lent: Option<LentMap>) {
         self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: Instant::now() })));
     }
 
@@ -54,7 +54,7 @@ impl Shelf {
 
     fn count_read(&self) {
         static THREADS: AtomicUsize = AtomicUsize::new(0);
-        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % STRIPES);
+        thread_local!(static STRIPE: usize = THREADS.fetch_add(1, Ordering::Relaxed) % READ_COUNTER_STRIPES);
         self.reads[STRIPE.try_with(|stripe| *stripe).unwrap_or(0)].0.fetch_add(1, Ordering::Relaxed);
     }
 }
@@ -62,8 +62,8 @@ impl Shelf {
 /// A client's access to the shelf, with copies of what its state machine knows. On cache lines apart from the client's lock.
 #[derive(Debug, Default)]
 #[repr(align(128))]
-pub(in crate::clerk) struct Borrower {
-    shelf: OnceLock<Arc<Shelf>>,
+pub(in crate::clerk) struct LentMapReader {
+    shelf: OnceLock<Arc<LentMapCell>>,
     /// One more than the client's count of cluster changes, once it is in its own node's cluster, which it never leaves. Before
     /// that 0.
     cluster: AtomicU64,
@@ -75,13 +75,13 @@ pub(in crate::clerk) struct Borrower {
     unreported: AtomicU64,
 }
 
-impl Borrower {
-    pub(in crate::clerk) fn attach(&self, shelf: Arc<Shelf>) {
+impl LentMapReader {
+    pub(in crate::clerk) fn attach(&self, shelf: Arc<LentMapCell>) {
         let _attached_once = self.shelf.set(shelf);
     }
 
     /// Tells the state machine what callers have read. Call it under the client's lock, before each input.
-    pub(super) fn report(&self, machine: &mut Machine) {
+    pub(super) fn report(&self, machine: &mut ClientMachine) {
         let index = self.unreported.load(Ordering::SeqCst);
         if index > 0 {
             machine.has_read_lent(Index(index));
@@ -91,7 +91,7 @@ impl Borrower {
     }
 
     /// Copies what the state machine knows. Call it under the client's lock, after each input and before any call ends.
-    pub(super) fn update(&self, machine: &Machine) {
+    pub(super) fn update(&self, machine: &ClientMachine) {
         if !machine.own_node_has_id() {
             return;
         }

@@ -9,12 +9,12 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::{OpenError, StoreError};
 
 use super::*;
-use crate::clerk::pending::Doubt;
+use crate::clerk::pending::UnknownCause;
 use crate::node::StartError;
 
 #[test]
 fn a_limit_is_known_without_its_words() {
-    for (limit, _) in PASSING {
+    for (limit, _) in BUSY_MESSAGES {
         assert_eq!(Error::busy(limit).limit(), Some(limit));
     }
     assert_eq!(Error::NoLeader.limit(), None);
@@ -78,7 +78,7 @@ async fn the_messages_are_as_in_their_snapshot() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
     ];
-    let calls = calls.into_iter().chain(PASSING.map(|(limit, _)| Error::busy(limit)));
+    let calls = calls.into_iter().chain(BUSY_MESSAGES.map(|(limit, _)| Error::busy(limit)));
     let messages =
         calls.map(|error| error.to_string()).chain(caused().await.into_iter().map(|error| error.to_string()));
     expect_test::expect_file!["../../../tests/snapshots/errors.txt"]
@@ -154,11 +154,14 @@ fn the_errors_of_a_private_map_speak_of_no_cluster_and_no_command() {
         Error::Forked,
         Error::ClaimLost { current: 7 },
     ];
-    let busy =
-        PASSING.iter().filter(|(limit, _)| *limit != Limit::Sending).map(|(limit, _)| Error::busy(*limit));
+    let busy = BUSY_MESSAGES
+        .iter()
+        .filter(|(limit, _)| *limit != Limit::Sending)
+        .map(|(limit, _)| Error::busy(*limit));
     let errors = refusals.into_iter().map(Error::from).chain(own).chain(busy).map(|error| error.to_string());
     let unfinished = crate::clerk::MemberError::Unfinished { waits_for: "the disk".into() }.to_string();
-    let doubts = [Doubt::Deadline, Doubt::Stopped, Doubt::RuntimeEnded].map(|doubt| doubt.why().to_owned());
+    let doubts = [UnknownCause::Deadline, UnknownCause::Stopped, UnknownCause::RuntimeEnded]
+        .map(|doubt| doubt.why().to_owned());
     for message in errors.chain([unfinished]).chain(doubts) {
         for word in ["majority", "quorum", "leader", "member", "server", "cluster", "--", "raftmap "] {
             assert!(!message.contains(word), "{message}");
@@ -168,6 +171,6 @@ fn the_errors_of_a_private_map_speak_of_no_cluster_and_no_command() {
 
 #[test]
 fn a_deadline_is_told_as_it_was_given() {
-    let words = Error::NoAnswer { deadline: Duration::from_nanos(4_999_999_730) }.to_string();
-    assert!(words.contains("within 5s:"), "{words}");
+    let message = Error::NoAnswer { deadline: Duration::from_nanos(4_999_999_730) }.to_string();
+    assert!(message.contains("within 5s:"), "{message}");
 }

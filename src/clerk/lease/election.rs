@@ -5,10 +5,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::sync::Notify;
 
-use super::queue::Line;
+use super::queue::WaitQueue;
 use crate::clerk::error::Result;
 use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::poll::PAUSE;
+use crate::clerk::watch::poll::RETRY_PAUSE;
 use crate::clerk::{Clerk, Reads, copy};
 use crate::kv::Versioned;
 
@@ -60,14 +60,14 @@ impl Election {
 
     /// As [`changed`](Self::changed), but waits at most `timeout` after a first look. Returns whether the holder has changed.
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
-        let (clerk, waits) = (self.clerk.clone(), Notify::new());
-        Ok(clerk.look_then_wait(timeout, &waits, self.change(&waits)).await?.is_some())
+        let (clerk, must_wait) = (self.clerk.clone(), Notify::new());
+        Ok(clerk.look_then_wait(timeout, &must_wait, self.change(&must_wait)).await?.is_some())
     }
 
-    /// Notifies `waits` when the holder turns out to be the same.
-    async fn change(&mut self, waits: &Notify) -> Result<Option<Versioned>> {
+    /// Notifies `must_wait` when the holder turns out to be the same.
+    async fn change(&mut self, must_wait: &Notify) -> Result<Option<Versioned>> {
         loop {
-            match self.next_holder(waits).await {
+            match self.next_holder(must_wait).await {
                 Ok(holder) => {
                     self.holder.clone_from(&holder);
                     return Ok(holder);
@@ -77,13 +77,13 @@ impl Election {
                 }
                 Err(error) => {
                     tracing::debug!(%error, "cannot read the holder of a lock");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
         }
     }
 
-    async fn next_holder(&self, waits: &Notify) -> Result<Option<Versioned>> {
+    async fn next_holder(&self, must_wait: &Notify) -> Result<Option<Versioned>> {
         let clerk = self.clerk.with_one_cluster();
         loop {
             // The index comes first, so that no change falls between the read and the watch.
@@ -91,8 +91,8 @@ impl Election {
             if holder != self.holder {
                 return Ok(holder);
             }
-            waits.notify_one();
-            clerk.changes_after(Cursor { keys: Line::of(&self.name).keys(), after }).await?;
+            must_wait.notify_one();
+            clerk.changes_after(Cursor { keys: WaitQueue::of(&self.name).keys(), after }).await?;
         }
     }
 }

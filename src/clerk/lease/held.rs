@@ -7,23 +7,23 @@ use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-use super::keeper::Keeper;
-use super::queue::{Place, sure_until};
+use super::keeper::LeaseKeeper;
+use super::queue::{LeasedKey, sure_until};
 use crate::clerk::Clerk;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ProcessBound;
 use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::feed::Task;
-use crate::clerk::watch::poll::PAUSE;
+use crate::clerk::watch::feed::AbortOnDrop;
+use crate::clerk::watch::poll::RETRY_PAUSE;
 use crate::kv::Transacted;
 
 /// The longest interval between checks of the clock, which may have jumped during a system suspend.
-const LOOK: Duration = Duration::from_secs(1);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What is known about a key, for all who wait for its end.
 #[derive(Debug)]
-pub(super) struct Sure(ProcessBound<watch::Sender<Validity>>);
+pub(super) struct SharedValidity(ProcessBound<watch::Sender<Validity>>);
 
 #[derive(Clone, Copy, Debug)]
 struct Validity {
@@ -35,17 +35,17 @@ struct Validity {
 
 /// A key that the lease renews. Dropping this removes the key.
 #[derive(Debug)]
-pub(in crate::clerk) struct Held {
-    pub(super) keeper: Arc<Keeper>,
+pub(in crate::clerk) struct HeldKey {
+    pub(super) keeper: Arc<LeaseKeeper>,
     /// Bound to the cluster that has the key.
     pub(in crate::clerk) clerk: Clerk,
-    pub(in crate::clerk) place: Place,
-    sure: Arc<Sure>,
-    /// Watches the key, from the first call of [`Held::lost`] on.
-    watch: ProcessBound<OnceLock<Task>>,
+    pub(in crate::clerk) entry: LeasedKey,
+    shared_validity: Arc<SharedValidity>,
+    /// Watches the key, from the first call of [`HeldKey::lost`] on.
+    watch: ProcessBound<OnceLock<AbortOnDrop>>,
 }
 
-impl Sure {
+impl SharedValidity {
     /// For a key whose insert was first sent at `sent`.
     pub(super) fn new(sent: Duration, ttl: Duration) -> Self {
         let validity = Validity { until: sure_until(sent, ttl), has_ended: false };
@@ -82,28 +82,33 @@ impl Sure {
     }
 
     /// Marks the key as lost as soon as another client removes or replaces it.
-    async fn watch(self: Arc<Self>, clerk: Clerk, place: Place) {
+    async fn watch(self: Arc<Self>, clerk: Clerk, entry: LeasedKey) {
         let is_gone = async || {
-            let (after, found) = clerk.get_with_index(&place.key).await?;
-            if found.is_none_or(|found| found.version != place.version) {
+            let (after, found) = clerk.get_with_index(&entry.key).await?;
+            if found.is_none_or(|found| found.version != entry.version) {
                 return Ok(true);
             }
-            clerk.changes_after(Cursor { keys: place.alone(), after }).await.map(|()| false)
+            clerk.changes_after(Cursor { keys: entry.alone(), after }).await.map(|()| false)
         };
         loop {
             match is_gone().await {
                 Ok(true) => return self.end(),
                 Ok(false) => {}
                 Err(error) if clerk.is_final(&error) => return,
-                Err(_) => tokio::time::sleep(PAUSE).await,
+                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
     }
 }
 
-impl Held {
-    pub(super) fn new(keeper: Arc<Keeper>, clerk: Clerk, place: Place, sure: Arc<Sure>) -> Self {
-        Self { keeper, clerk, place, sure, watch: ProcessBound::new(OnceLock::new()) }
+impl HeldKey {
+    pub(super) fn new(
+        keeper: Arc<LeaseKeeper>,
+        clerk: Clerk,
+        entry: LeasedKey,
+        shared_validity: Arc<SharedValidity>,
+    ) -> Self {
+        Self { keeper, clerk, entry, shared_validity, watch: ProcessBound::new(OnceLock::new()) }
     }
 
     pub(in crate::clerk) fn is_sure(&self) -> bool {
@@ -120,7 +125,7 @@ impl Held {
         if self.clerk.check_usable().is_err() || self.is_left_behind() {
             Duration::ZERO
         } else {
-            self.sure.left()
+            self.shared_validity.left()
         }
     }
 
@@ -129,7 +134,7 @@ impl Held {
         if self.clerk.check_usable().is_err() {
             return false;
         }
-        let kept = (self.clerk.cluster_changes(), self.place.clone());
+        let kept = (self.clerk.cluster_changes(), self.entry.clone());
         self.keeper.kept().remove(&kept).is_some()
     }
 
@@ -138,23 +143,23 @@ impl Held {
         if !self.is_sure() {
             return;
         }
-        let watch = || self.sure.clone().watch(self.clerk.clone(), self.place.clone());
-        self.watch.get_or_init(|| Task(self.keeper.runtime.spawn(watch())));
+        let watch = || self.shared_validity.clone().watch(self.clerk.clone(), self.entry.clone());
+        self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(watch())));
         self.expired().await;
     }
 
     /// As `lost`, without starting a watch. Polls often, because timers do not advance during system suspend.
     pub(in crate::clerk) async fn expired(&self) {
-        let mut sure = self.sure.0.subscribe();
+        let mut shared_validity = self.shared_validity.0.subscribe();
         loop {
             let left = self.left();
             if left.is_zero() {
                 return;
             }
             tokio::select! {
-                _ended = sure.changed() => {}
+                _ended = shared_validity.changed() => {}
                 () = self.clerk.shared.closed() => {}
-                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(LOOK)) => {}
+                () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(CLOCK_CHECK_INTERVAL)) => {}
             }
         }
     }
@@ -167,10 +172,10 @@ impl Held {
     }
 
     fn remove_on(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
-        let (removal, under_way) = (self.remove(), self.keeper.under_way.clone().try_read_owned());
+        let (removal, in_flight) = (self.remove(), self.keeper.in_flight.clone().try_read_owned());
         runtime.spawn(async move {
             let removed = removal.await;
-            drop(under_way);
+            drop(in_flight);
             removed
         })
     }
@@ -178,28 +183,28 @@ impl Held {
     /// Stops renewing the key at once. The future removes it.
     pub(super) fn remove(&self) -> impl Future<Output = Result<()>> + use<> {
         self.forget();
-        self.sure.end();
-        let (clerk, place, sure, ttl) =
-            (self.clerk.clone(), self.place.clone(), self.sure.clone(), self.keeper.ttl);
+        self.shared_validity.end();
+        let (clerk, entry, shared_validity, ttl) =
+            (self.clerk.clone(), self.entry.clone(), self.shared_validity.clone(), self.keeper.ttl);
         async move {
-            let transacted = match clerk.commit(place.leave()).await {
+            let transacted = match clerk.commit(entry.leave()).await {
                 Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
                 transacted => transacted?,
             };
             // A put takes a key over, and clears its TTL. Any other write leaves behind a key that nobody holds.
             if let Transacted::Unmet { current: current @ 1.., .. } = transacted
-                && !sure.has_run_out()
-                && clerk.get_with_ttl([&place.key]).await?.iter().flatten().any(|found| found.left.is_some())
+                && !shared_validity.has_run_out()
+                && clerk.get_with_ttl([&entry.key]).await?.iter().flatten().any(|found| found.left.is_some())
             {
                 return Err(Error::ClaimLost { current });
             }
-            sure.removed();
+            shared_validity.removed();
             Ok(())
         }
     }
 }
 
-impl Drop for Held {
+impl Drop for HeldKey {
     /// Removes the key in the background. If that request is lost, the key expires.
     fn drop(&mut self) {
         if self.forget() {

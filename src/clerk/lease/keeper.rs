@@ -9,21 +9,21 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{RwLock, oneshot};
 
-use super::held::{Held, Sure};
-use super::queue::{Line, Place};
+use super::held::{HeldKey, SharedValidity};
+use super::queue::{LeasedKey, WaitQueue};
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::fork::ProcessBound;
-use crate::clerk::watch::feed::Task;
+use crate::clerk::watch::feed::AbortOnDrop;
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Condition, Limits, Prefixed, Transacted, Transaction, TransactionError};
 
 /// The shortest and longest TTL of a lease.
-const TTL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
+const TTL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(86_400));
 /// The most keys per lease.
 const KEYS_MAX: usize = 10_000;
 /// The most keys that one transaction renews: each needs a condition and a step.
-const AT_ONCE: usize = 128;
+const KEYS_PER_RENEWAL_MAX: usize = 128;
 /// Holds locks and [keys](Self::claim), and renews them until the lease and the locks are dropped. One lease per process is
 /// enough.
 ///
@@ -39,26 +39,26 @@ const AT_ONCE: usize = 128;
 /// ```
 #[derive(Clone, Debug)]
 pub struct Lease {
-    pub(in crate::clerk) keeper: Arc<Keeper>,
+    pub(in crate::clerk) keeper: Arc<LeaseKeeper>,
 }
 
 /// Tracks and renews the keys of one lease.
 #[derive(Debug)]
-pub(in crate::clerk) struct Keeper {
+pub(in crate::clerk) struct LeaseKeeper {
     pub(in crate::clerk) clerk: Clerk,
     pub(in crate::clerk) ttl: Duration,
     limits: Limits,
     pub(super) runtime: Handle,
-    kept: Mutex<BTreeMap<Kept, Arc<Sure>>>,
+    kept: Mutex<BTreeMap<RenewedKeyId, Arc<SharedValidity>>>,
     /// Inserts and removals in flight hold the read lock, so taking the write lock waits for them.
-    pub(super) under_way: Arc<RwLock<()>>,
+    pub(super) in_flight: Arc<RwLock<()>>,
     /// How often [`Lease::release_all`] was called.
     releases: AtomicU64,
-    renewal: ProcessBound<OnceLock<Task>>,
+    renewal: ProcessBound<OnceLock<AbortOnDrop>>,
 }
 
 /// A lock key, with the client's count of cluster changes when it was inserted: two clusters may assign the same key and version.
-pub(super) type Kept = (u64, Place);
+pub(super) type RenewedKeyId = (u64, LeasedKey);
 
 impl Clerk {
     /// Creates a lease for locks. Its locks expire at most `ttl` after this process dies, and usually take nearly that long. A
@@ -72,17 +72,17 @@ impl Clerk {
         let (_, limits) =
             tokio::try_join!(self.done(Transaction::new()), async { Ok(self.known_limits().await) })?;
         let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
-        let keeper = Arc::new(Keeper {
+        let keeper = Arc::new(LeaseKeeper {
             clerk,
             ttl,
             limits: limits?,
             runtime,
             kept: Mutex::default(),
-            under_way: Arc::default(),
+            in_flight: Arc::default(),
             releases: AtomicU64::new(0),
             renewal: ProcessBound::new(OnceLock::new()),
         });
-        keeper.renewal.get_or_init(|| Task(tokio::spawn(renew(Arc::downgrade(&keeper), ttl))));
+        keeper.renewal.get_or_init(|| AbortOnDrop(tokio::spawn(renew(Arc::downgrade(&keeper), ttl))));
         Ok(Lease { keeper })
     }
 
@@ -98,9 +98,9 @@ impl Clerk {
     }
 
     /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
-    pub(super) fn check_renewable(&self, place: &Place, ttl: Duration, limits: &Limits) -> Result<()> {
-        let mut renewal = self.of_lease(place.renew(Transaction::new(), ttl));
-        renewal.put_behind(&self.prefix);
+    pub(super) fn check_renewable(&self, entry: &LeasedKey, ttl: Duration, limits: &Limits) -> Result<()> {
+        let mut renewal = self.of_lease(entry.renew(Transaction::new(), ttl));
+        renewal.prepend_prefix(&self.prefix);
         let Err(TransactionError::Length { length, limit }) = renewal.check(limits) else { return Ok(()) };
         Err(Error::TooLarge(format!(
             "renewing this key takes a transaction of {length} bytes, and the limit is {limit}: use a shorter name"
@@ -109,14 +109,17 @@ impl Clerk {
 }
 
 pub(in crate::clerk) fn check_ttl(ttl: Duration) -> Result<()> {
-    match (TTL.0..=TTL.1).contains(&ttl) {
+    match (TTL_RANGE.0..=TTL_RANGE.1).contains(&ttl) {
         true => Ok(()),
-        false => Err(Error::TooLarge(format!("a lease TTL of {ttl:?} is not in {:?} to {:?}", TTL.0, TTL.1))),
+        false => Err(Error::TooLarge(format!(
+            "a lease TTL of {ttl:?} is not in {:?} to {:?}",
+            TTL_RANGE.0, TTL_RANGE.1
+        ))),
     }
 }
 
 /// Renews often enough to tolerate one failed attempt.
-async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
+async fn renew(keeper: Weak<LeaseKeeper>, ttl: Duration) {
     let mut pause = ttl / 4;
     loop {
         tokio::time::sleep(pause).await;
@@ -131,7 +134,7 @@ async fn renew(keeper: Weak<Keeper>, ttl: Duration) {
             }
             Err(error) => {
                 tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
-                keeper.in_present_cluster().1.iter().for_each(|(_, sure)| sure.end());
+                keeper.in_present_cluster().1.iter().for_each(|(_, shared_validity)| shared_validity.end());
                 keeper.kept().clear();
                 ttl / 4
             }
@@ -151,9 +154,11 @@ impl Lease {
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
         self.settled().await;
         let (clerk, kept) = self.keeper.in_present_cluster();
-        kept.iter().for_each(|(_, sure)| sure.end());
-        let held = |(place, sure)| Held::new(self.keeper.clone(), clerk.clone(), place, sure);
-        let all: Vec<Held> = kept.into_iter().map(held).collect();
+        kept.iter().for_each(|(_, shared_validity)| shared_validity.end());
+        let held = |(entry, shared_validity)| {
+            HeldKey::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
+        };
+        let all: Vec<HeldKey> = kept.into_iter().map(held).collect();
         let mut outcome = Ok(());
         for held in &all {
             match held.release().await {
@@ -167,12 +172,12 @@ impl Lease {
     /// Waits for the inserts and removals that run in the background.
     pub(crate) async fn settled(&self) {
         if self.keeper.clerk.check_usable().is_ok() {
-            drop(self.keeper.under_way.write().await);
+            drop(self.keeper.in_flight.write().await);
         }
     }
 }
 
-impl Keeper {
+impl LeaseKeeper {
     pub(in crate::clerk) fn releases(&self) -> u64 {
         self.releases.load(Ordering::Relaxed)
     }
@@ -180,35 +185,35 @@ impl Keeper {
     /// Inserts a key at the end of a lock's queue if `condition` is met, and starts renewing it.
     pub(in crate::clerk) async fn insert(
         self: &Arc<Self>,
-        line: &Line,
+        queue: &WaitQueue,
         value: &[u8],
         condition: Option<Condition>,
-    ) -> Result<Option<Held>> {
-        let (insert, line) =
-            (condition.into_iter().fold(line.join(value, self.ttl), Transaction::when), line.clone());
-        self.store(insert, move |version| line.place(version)).await
+    ) -> Result<Option<HeldKey>> {
+        let (insert, queue) =
+            (condition.into_iter().fold(queue.join(value, self.ttl), Transaction::when), queue.clone());
+        self.store(insert, move |version| queue.place(version)).await
     }
 
-    /// Commits `insert`, and starts renewing the key that it stores. `place` names that key, given the commit's version. `None`:
+    /// Commits `insert`, and starts renewing the key that it stores. `entry` names that key, given the commit's version. `None`:
     /// a condition was not met.
     pub(in crate::clerk) async fn store(
         self: &Arc<Self>,
         insert: Transaction,
-        place: impl Fn(u64) -> Place + Send + 'static,
-    ) -> Result<Option<Held>> {
+        entry: impl Fn(u64) -> LeasedKey + Send + 'static,
+    ) -> Result<Option<HeldKey>> {
         self.clerk.check_usable()?;
-        self.clerk.check_renewable(&place(u64::MAX), self.ttl, &self.limits)?;
+        self.clerk.check_renewable(&entry(u64::MAX), self.ttl, &self.limits)?;
         if self.kept().len() >= KEYS_MAX {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
-        let (keeper, under_way) = (self.clone(), self.under_way.clone().read_owned().await);
+        let (keeper, in_flight) = (self.clone(), self.in_flight.clone().read_owned().await);
         // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
-            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(insert, place).await) {
+            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(insert, entry).await) {
                 let _goes_by_itself = unwanted.remove().await;
             }
-            drop(under_way);
+            drop(in_flight);
         });
         waiting.await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
     }
@@ -216,8 +221,8 @@ impl Keeper {
     async fn take_place(
         self: &Arc<Self>,
         insert: Transaction,
-        place: impl FnOnce(u64) -> Place,
-    ) -> Result<Option<Held>> {
+        entry: impl FnOnce(u64) -> LeasedKey,
+    ) -> Result<Option<HeldKey>> {
         let sent = clock::now();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
@@ -229,40 +234,41 @@ impl Keeper {
             }
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
-        let place = place(version);
-        let sure = Arc::new(Sure::new(sent, self.ttl));
-        self.kept().insert((clerk.cluster_changes(), place.clone()), sure.clone());
-        Ok(Some(Held::new(self.clone(), clerk, place, sure)))
+        let entry = entry(version);
+        let shared_validity = Arc::new(SharedValidity::new(sent, self.ttl));
+        self.kept().insert((clerk.cluster_changes(), entry.clone()), shared_validity.clone());
+        Ok(Some(HeldKey::new(self.clone(), clerk, entry, shared_validity)))
     }
 
     /// Drops the keys of earlier clusters. Returns a handle for the current cluster, and the keys in it.
-    fn in_present_cluster(&self) -> (Clerk, Vec<(Place, Arc<Sure>)>) {
+    fn in_present_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedValidity>)>) {
         let (changes, mut kept) = (self.clerk.cluster_changes(), self.kept());
         kept.retain(|(taken, _), _| *taken >= changes);
         let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
         (
             self.clerk.bound_to(changes),
-            present.map(|((_, place), sure)| (place.clone(), sure.clone())).collect(),
+            present.map(|((_, entry), shared_validity)| (entry.clone(), shared_validity.clone())).collect(),
         )
     }
 
     /// Renews all keys that are not known to be gone.
     async fn renew(&self) -> Result<()> {
         let (clerk, mut left) = self.in_present_cluster();
-        let mut at_once = AT_ONCE;
+        let mut at_once = KEYS_PER_RENEWAL_MAX;
         while !left.is_empty() {
             at_once = at_once.min(left.len());
             let touch =
-                left[..at_once].iter().fold(Transaction::new(), |all, (place, _)| place.renew(all, self.ttl));
+                left[..at_once].iter().fold(Transaction::new(), |all, (entry, _)| entry.renew(all, self.ttl));
             let sent = clock::now();
             match clerk.with_own_deadline(self.ttl / 4).renew(touch).await {
                 Ok(Transacted::Done { .. }) => {
-                    left.drain(..at_once).for_each(|(_, sure)| sure.renewed(sent, self.ttl));
+                    left.drain(..at_once)
+                        .for_each(|(_, shared_validity)| shared_validity.renewed(sent, self.ttl));
                 }
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
-                    let (place, sure) = left.remove(condition);
-                    sure.end();
-                    self.kept().remove(&(clerk.cluster_changes(), place));
+                    let (entry, shared_validity) = left.remove(condition);
+                    shared_validity.end();
+                    self.kept().remove(&(clerk.cluster_changes(), entry));
                 }
                 // The cluster may have a low limit on value size, which also limits transactions.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
@@ -275,7 +281,7 @@ impl Keeper {
         Ok(())
     }
 
-    pub(super) fn kept(&self) -> MutexGuard<'_, BTreeMap<Kept, Arc<Sure>>> {
+    pub(super) fn kept(&self) -> MutexGuard<'_, BTreeMap<RenewedKeyId, Arc<SharedValidity>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

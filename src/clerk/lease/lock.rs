@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use tokio::sync::Notify;
 
-use super::held::Held;
+use super::held::HeldKey;
 use super::keeper::Lease;
-use super::queue::{Line, Place, Turn};
+use super::queue::{LeasedKey, QueueState, WaitQueue};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::Cursor;
-use crate::clerk::watch::poll::PAUSE;
+use crate::clerk::watch::poll::RETRY_PAUSE;
 use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected};
 use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
 use crate::wire::client::{Answer, Query};
@@ -47,7 +47,7 @@ const PERMITS_MAX: u32 = 1_000;
 #[doc(alias("mutex"))]
 #[derive(Debug)]
 pub struct Lock {
-    held: Held,
+    held: HeldKey,
     /// The key is the caller's own, and not a place in a queue.
     is_claim: bool,
 }
@@ -69,9 +69,9 @@ impl Lease {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
-        let waits = Notify::new();
-        let lock = self.stand_in_line(name.as_ref(), b"", 1, &waits);
-        let lock = self.keeper.clerk.look_then_wait(timeout, &waits, lock).await?;
+        let must_wait = Notify::new();
+        let lock = self.stand_in_line(name.as_ref(), b"", 1, &must_wait);
+        let lock = self.keeper.clerk.look_then_wait(timeout, &must_wait, lock).await?;
         if lock.is_none() {
             let _expires_otherwise = tokio::time::timeout(DEFAULT_DEADLINE, self.settled()).await;
         }
@@ -83,18 +83,18 @@ impl Lease {
     /// # Errors
     /// As [`Clerk::commit`].
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let line = Line::of(name.as_ref());
-        if let Some(held) = self.keeper.insert(&line, b"", Some(line.has_free(1))).await? {
+        let queue = WaitQueue::of(name.as_ref());
+        if let Some(held) = self.keeper.insert(&queue, b"", Some(queue.has_free(1))).await? {
             return Ok(Some(Lock { held, is_claim: false }));
         }
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
             return Ok(None);
         }
         // The keys that failed the condition are not the lock's own: they only share its prefix.
-        let Some(held) = self.keeper.insert(&line, b"", None).await? else { return Ok(None) };
-        match held.turn(&line, 1).await?.1 {
-            Turn::Holds => Ok(Some(Lock { held, is_claim: false })),
-            Turn::Waits(_) | Turn::Gone => held.release().await.map(|()| None),
+        let Some(held) = self.keeper.insert(&queue, b"", None).await? else { return Ok(None) };
+        match held.turn(&queue, 1).await?.1 {
+            QueueState::Holds => Ok(Some(Lock { held, is_claim: false })),
+            QueueState::Waits(_) | QueueState::Gone => held.release().await.map(|()| None),
         }
     }
 
@@ -143,16 +143,22 @@ impl Lease {
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
         Ok(self
             .keeper
-            .store(store, move |version| Place { key: key.clone(), version })
+            .store(store, move |version| LeasedKey { key: key.clone(), version })
             .await?
             .map(|held| Lock { held, is_claim: true }))
     }
 
-    /// Notifies `waits` when the lock turns out to have another holder.
-    async fn stand_in_line(&self, name: &[u8], value: &[u8], permits: u32, waits: &Notify) -> Result<Lock> {
-        let (line, releases) = (Line::of(name), self.keeper.releases());
+    /// Notifies `must_wait` when the lock turns out to have another holder.
+    async fn stand_in_line(
+        &self,
+        name: &[u8],
+        value: &[u8],
+        permits: u32,
+        must_wait: &Notify,
+    ) -> Result<Lock> {
+        let (queue, releases) = (WaitQueue::of(name), self.keeper.releases());
         // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
-        match self.keeper.insert(&line, value, Some(line.has_free(permits))).await {
+        match self.keeper.insert(&queue, value, Some(queue.has_free(permits))).await {
             Ok(Some(held)) if held.is_sure() && self.keeper.releases() == releases => {
                 return Ok(Lock { held, is_claim: false });
             }
@@ -161,8 +167,8 @@ impl Lease {
             Err(error) => return Err(error),
         }
         while self.keeper.releases() == releases {
-            let Some(held) = self.keeper.insert(&line, value, None).await? else { continue };
-            if self.keeper.releases() == releases && held.awaits_turn(&line, permits, waits).await? {
+            let Some(held) = self.keeper.insert(&queue, value, None).await? else { continue };
+            if self.keeper.releases() == releases && held.awaits_turn(&queue, permits, must_wait).await? {
                 return Ok(Lock { held, is_claim: false });
             }
             // An outage outlasted the lease: join the queue again, at its end.
@@ -171,14 +177,14 @@ impl Lease {
     }
 }
 
-impl Held {
+impl HeldKey {
     /// Waits for this key's turn. Returns false if the key may have expired first.
-    async fn awaits_turn(&self, line: &Line, permits: u32, waits: &Notify) -> Result<bool> {
-        let look = async || match self.turn(line, permits).await? {
-            (_, Turn::Holds) => Ok(Some(self.is_sure())),
-            (_, Turn::Gone) => Ok(Some(false)),
-            (after, Turn::Waits(keys)) => {
-                waits.notify_one();
+    async fn awaits_turn(&self, queue: &WaitQueue, permits: u32, must_wait: &Notify) -> Result<bool> {
+        let look = async || match self.turn(queue, permits).await? {
+            (_, QueueState::Holds) => Ok(Some(self.is_sure())),
+            (_, QueueState::Gone) => Ok(Some(false)),
+            (after, QueueState::Waits(keys)) => {
+                must_wait.notify_one();
                 self.clerk.changes_after(Cursor { keys, after }).await.map(|()| None)
             }
         };
@@ -194,23 +200,23 @@ impl Held {
                 Err(error) if self.clerk.is_final(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "cannot read a lock's wait queue");
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
             }
         }
     }
 
     /// This key's state in the queue, and the index to watch from. Paging is safe: no key can be inserted ahead of this one.
-    async fn turn(&self, line: &Line, permits: u32) -> Result<(u64, Turn)> {
-        let (mut next, mut since, mut nearest) = (Some(line.look(&self.place)), None, Vec::new());
+    async fn turn(&self, queue: &WaitQueue, permits: u32) -> Result<(u64, QueueState)> {
+        let (mut next, mut since, mut nearest) = (Some(queue.look(&self.entry)), None, Vec::new());
         while let Some(scan) = next {
-            let (index, places);
-            (index, places, next) = self.clerk.places(line, scan, Some(&self.place)).await?;
+            let (index, entries);
+            (index, entries, next) = self.clerk.places(queue, scan, Some(&self.entry)).await?;
             since = since.or(Some(index));
-            nearest.extend(places);
+            nearest.extend(entries);
             nearest.drain(..nearest.len().saturating_sub(permits as usize + 1));
         }
-        Ok((since.unwrap_or(0), self.place.turn(&Page { pairs: nearest, more: false }, permits)))
+        Ok((since.unwrap_or(0), self.entry.turn(&Page { pairs: nearest, more: false }, permits)))
     }
 }
 
@@ -218,16 +224,16 @@ impl Lock {
     /// The fencing token, for resources outside the map. It is higher than that of every earlier holder of this lock.
     #[doc(alias("fencing_token"))]
     pub fn token(&self) -> u64 {
-        self.held.place.version
+        self.held.entry.version
     }
 
     /// A transaction condition that is met only if the lock is still held when the transaction is applied.
     pub fn held(&self) -> Condition {
         // The new cluster may have given the same key and version to another client. No key has version `u64::MAX`.
         if self.held.is_left_behind() {
-            return Condition::at(&self.held.place.key, u64::MAX);
+            return Condition::at(&self.held.entry.key, u64::MAX);
         }
-        self.held.place.held()
+        self.held.entry.held()
     }
 
     /// Returns when the lock can no longer be relied on. That is before another client can acquire it, or, if this process was
@@ -267,11 +273,11 @@ impl Lock {
         if !self.is_claim {
             return Err(Error::Protocol("only the value of a claim can be set, not that of a lock".into()));
         }
-        let (keeper, key) = (self.held.keeper.clone(), self.held.place.key.clone());
+        let (keeper, key) = (self.held.keeper.clone(), self.held.entry.key.clone());
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
-        let Some(held) = keeper.store(store, move |version| Place { key: key.clone(), version }).await?
+        let Some(held) = keeper.store(store, move |version| LeasedKey { key: key.clone(), version }).await?
         else {
-            let found = keeper.clerk.get(&self.held.place.key).await?;
+            let found = keeper.clerk.get(&self.held.entry.key).await?;
             return Err(Error::Unmet { condition: 0, current: found.map_or(0, |found| found.version) });
         };
         std::mem::replace(&mut self.held, held).forget();
@@ -315,11 +321,11 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let (line, clerk) = (Line::of(name.as_ref()), self.with_one_cluster());
-        let mut next = Some(Scan { keys: line.keys(), after: None, limit: 1 });
+        let (queue, clerk) = (WaitQueue::of(name.as_ref()), self.with_one_cluster());
+        let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
-            let (_, places, rest) = clerk.places(&line, scan, None).await?;
-            if let Some(Pair { value, version, .. }) = places.into_iter().next() {
+            let (_, entries, rest) = clerk.places(&queue, scan, None).await?;
+            if let Some(Pair { value, version, .. }) = entries.into_iter().next() {
                 return Ok(Some(Versioned { value, version }));
             }
             next = rest.map(|scan| Scan { limit: PAGE_PAIRS, ..scan });
@@ -330,22 +336,22 @@ impl Clerk {
     /// Reads one page of a lock's queue. Returns the read index, the lock's own keys in the page, and the scan for the next page.
     async fn places(
         &self,
-        line: &Line,
+        queue: &WaitQueue,
         scan: Scan,
-        own: Option<&Place>,
+        own: Option<&LeasedKey>,
     ) -> Result<(u64, Vec<Pair>, Option<Scan>)> {
         let newest = self.with_reads(Reads::Newest);
         let (index, page) = match newest.read(Query::Scan(scan.clone()), Reads::Newest).await? {
             Answer::Page { index, page } => (index.0, page),
             other => return Err(unexpected(&other)),
         };
-        let (next, mut places) = (scan.next(&page), page.pairs);
-        places.retain(|pair| line.may_be_place(pair));
-        let own = places.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
+        let (next, mut entries) = (scan.next(&page), page.pairs);
+        entries.retain(|pair| queue.may_be_place(pair));
+        let own = entries.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
         // A key that was removed after the scan still counts, as in the page.
-        let mut found = newest.ttls_of(&places).await?.into_iter();
-        places.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
-        places.extend(own);
-        Ok((index, places, next))
+        let mut found = newest.ttls_of(&entries).await?.into_iter();
+        entries.retain(|_| found.next().flatten().is_none_or(|found| found.left.is_some()));
+        entries.extend(own);
+        Ok((index, entries, next))
     }
 }

@@ -1,6 +1,6 @@
 //! The pure logic of locks: how long a lease is valid, and whose turn it is. No sockets or clocks, so the simulator runs it too.
 //!
-//! Locks, semaphores and elections are all one wait queue, a `Line`. Each contender inserts a key after all others, and the first
+//! Locks, semaphores and elections are all one wait queue, a `WaitQueue`. Each contender inserts a key after all others, and the first
 //! `permits` keys are the holders. A holder is never displaced, because later keys sort after it.
 
 use std::time::Duration;
@@ -17,13 +17,13 @@ pub fn sure_until(sent: Duration, ttl: Duration) -> Duration {
 
 /// The wait queue of one lock: the keys under its prefix.
 #[derive(Clone, Debug)]
-pub struct Line {
+pub struct WaitQueue {
     prefix: Vec<u8>,
 }
 
 /// One contender's key in a queue.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Place {
+pub struct LeasedKey {
     /// The key.
     pub key: Bytes,
     /// The key's version, which never changes while the key exists: the holder's fencing token.
@@ -32,7 +32,7 @@ pub struct Place {
 
 /// A contender's state in a queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Turn {
+pub enum QueueState {
     /// The contender is a holder.
     Holds,
     /// The contender cannot become a holder before one of these keys changes. So a release wakes only the next waiter.
@@ -41,14 +41,14 @@ pub enum Turn {
     Gone,
 }
 
-impl Line {
+impl WaitQueue {
     /// The queue of the lock `name`.
     pub fn of(name: &[u8]) -> Self {
         let mut prefix = Vec::new();
         for part in name.split(|byte| *byte == b'/') {
             // Escaped, or the keys of the lock `orders/000017` would be in the queue of `orders`.
-            let looks_like_a_place = part.starts_with(b"0000") || part.starts_with(b"~");
-            prefix.extend(looks_like_a_place.then_some(&b'~').into_iter().chain(part).chain(b"/"));
+            let looks_like_an_entry = part.starts_with(b"0000") || part.starts_with(b"~");
+            prefix.extend(looks_like_an_entry.then_some(&b'~').into_iter().chain(part).chain(b"/"));
         }
         Self { prefix }
     }
@@ -75,8 +75,8 @@ impl Line {
     }
 
     /// The key that [`join`](Self::join) inserted in the log entry at `version`.
-    pub fn place(&self, version: u64) -> Place {
-        Place { key: self.key(&format!("{version:016x}000")), version }
+    pub fn place(&self, version: u64) -> LeasedKey {
+        LeasedKey { key: self.key(&format!("{version:016x}000")), version }
     }
 
     /// Whether the pair's key is the one that [`join`](Self::join) would have given it. An item of an application's queue under
@@ -85,13 +85,13 @@ impl Line {
         self.place(pair.version).key == pair.key
     }
 
-    /// The scan of the queue up to and including `place`.
-    pub fn look(&self, place: &Place) -> Scan {
-        Scan { keys: place.back_to(self.key("0000")), after: None, limit: PAGE_PAIRS }
+    /// The scan of the queue up to and including `entry`.
+    pub fn look(&self, entry: &LeasedKey) -> Scan {
+        Scan { keys: entry.back_to(self.key("0000")), after: None, limit: PAGE_PAIRS }
     }
 }
 
-impl Place {
+impl LeasedKey {
     /// The condition that the key still exists.
     pub fn held(&self) -> Condition {
         Condition::at(&self.key, self.version)
@@ -107,14 +107,14 @@ impl Place {
         Transaction::new().when(self.held()).delete(&self.key)
     }
 
-    /// Evaluates the result of [`Line::look`] for a lock with `permits` simultaneous holders.
-    pub fn turn(&self, found: &Page, permits: u32) -> Turn {
+    /// Evaluates the result of [`WaitQueue::look`] for a lock with `permits` simultaneous holders.
+    pub fn turn(&self, found: &Page, permits: u32) -> QueueState {
         let is_there = found.pairs.last().is_some_and(|pair| pair.key == self.key);
         let ahead = found.pairs.len() - usize::from(is_there);
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
-            _ if is_there && ahead < permits as usize => Turn::Holds,
-            Some(first) if is_there || found.more => Turn::Waits(self.back_to(first.key.clone())),
-            Some(_) | None => Turn::Gone,
+            _ if is_there && ahead < permits as usize => QueueState::Holds,
+            Some(first) if is_there || found.more => QueueState::Waits(self.back_to(first.key.clone())),
+            Some(_) | None => QueueState::Gone,
         }
     }
 

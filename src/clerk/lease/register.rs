@@ -7,7 +7,7 @@ use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 
 use super::keeper::check_ttl;
-use super::queue::Place;
+use super::queue::LeasedKey;
 use crate::clerk::error::Result;
 use crate::clerk::fork::ProcessBound;
 use crate::clerk::{Clerk, copy};
@@ -25,10 +25,10 @@ pub struct Registration {
 /// The task removes the key when the sender is dropped.
 type KeeperTask = (oneshot::Sender<()>, JoinHandle<Result<()>>);
 
-struct Registered {
+struct RegisteredKey {
     clerk: Clerk,
     /// The key, with the version that this process wrote.
-    place: Place,
+    entry: LeasedKey,
     value: Bytes,
     ttl: Duration,
 }
@@ -60,7 +60,7 @@ impl Clerk {
         self.check_usable()?;
         let (clerk, key, value) = (self.clone(), copy(key), copy(value));
         self.check_renewable(
-            &Place { key: key.clone(), version: u64::MAX },
+            &LeasedKey { key: key.clone(), version: u64::MAX },
             ttl,
             &self.known_limits().await?,
         )?;
@@ -73,7 +73,7 @@ impl Clerk {
                 Err(error) => return stored.send(Err(error)).or(Ok(())),
             };
             let _cancelled = stored.send(Ok(()));
-            Registered { clerk, place: Place { key, version }, value, ttl }.keep(dropped).await
+            RegisteredKey { clerk, entry: LeasedKey { key, version }, value, ttl }.keep(dropped).await
         });
         storing.await.unwrap_or_else(|_| Err(self.why_gone()))?;
         Ok(Registration { clerk: self.clone(), keeper: ProcessBound::new(Some((kept, task))) })
@@ -93,7 +93,7 @@ impl Registration {
     }
 }
 
-impl Registered {
+impl RegisteredKey {
     async fn keep(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
         let mut pause = self.ttl / 4;
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {
@@ -110,17 +110,17 @@ impl Registered {
                 }
             };
         }
-        self.clerk.commit(self.place.leave()).await.map(drop)
+        self.clerk.commit(self.entry.leave()).await.map(drop)
     }
 
     /// If the response to a repeated put is lost, the key is taken for another client's: it expires, and is then put again.
     async fn renew(&mut self) -> Result<()> {
-        let renewed = self.clerk.renew(self.place.renew(Transaction::new(), self.ttl)).await?;
+        let renewed = self.clerk.renew(self.entry.renew(Transaction::new(), self.ttl)).await?;
         if let Transacted::Unmet { current: 0, .. } = renewed {
-            let key = &self.place.key;
+            let key = &self.entry.key;
             let again = Transaction::new().when(Condition::absent(key)).put_for(key, &self.value, self.ttl);
             if let Transacted::Done { version, .. } = self.clerk.renew(again).await? {
-                self.place.version = version;
+                self.entry.version = version;
             }
         }
         Ok(())

@@ -10,16 +10,16 @@ use crate::clerk::Clerk;
 use crate::clerk::error::Result;
 
 impl Clerk {
-    /// Runs `call`, which notifies `waits` once it has looked and must wait. `None`: `timeout` has passed, and the call waits, or
+    /// Runs `call`, which notifies `must_wait` once it has looked and must wait. `None`: `timeout` has passed, and the call waits, or
     /// has not got that far within this client's deadline.
     pub(super) async fn look_then_wait<T>(
         &self,
         timeout: Duration,
-        waits: &Notify,
+        must_wait: &Notify,
         call: impl Future<Output = Result<T>>,
     ) -> Result<Option<T>> {
         let give_up = async {
-            let looked = tokio::time::timeout(self.deadline, waits.notified());
+            let looked = tokio::time::timeout(self.deadline, must_wait.notified());
             tokio::join!(tokio::time::sleep(timeout), looked)
         };
         tokio::select! {

@@ -4,34 +4,34 @@
 //! sequence numbers. It handles nothing but their success. Whatever else concerns one of its writes, such as a refusal, a timer, a
 //! lost connection or a dropped caller, first splits the batch into the ordinary calls that it stands for.
 //!
-//! A batch stays open from one write to the next. It is sent when it is full, before any other input, or on [`Machine::flush`].
+//! A batch stays open from one write to the next. It is sent when it is full, before any other input, or on [`ClientMachine::flush`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, Change, State, What};
-use super::servers::SILENCE;
-use super::{CALLS_MAX, CallId, Ending, Machine, Output, ServerId};
-use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Operation, RequestId, Unencoded, WriteBatch};
+use super::calls::{Call, CallKind, CallState, WritePayload};
+use super::servers::SILENCE_TIMEOUT;
+use super::{CALLS_MAX, CallId, CallOutcome, ClientMachine, Output, ServerId};
+use crate::kv::{BATCH_WRITES_MAX, BatchBuilder, Operation, RequestId, UnencodedWrite, WriteBatch};
 use crate::wire::client::{Answer, Ask, Request};
 
 /// A write whose keys and values are longer goes alone, which saves copying them.
 pub(crate) const BATCHED_BYTES_MAX: usize = 4_096;
 
 /// How long after a response to several writes the next ones count as concurrent.
-const EXPECTED_WITHIN: Duration = Duration::from_millis(2);
+const CONCURRENT_WITHIN: Duration = Duration::from_millis(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Batches {
     is_enabled: bool,
     /// Until then the callers of several writes that ended together are expected to write again.
     expects_several_until: Duration,
-    open: Option<(Head, RequestId)>,
+    open: Option<(BatchHeader, RequestId)>,
     commands: BatchBuilder,
     /// In order of sending, and therefore of ids and times.
-    sent: VecDeque<Sent>,
+    sent: VecDeque<SentBatch>,
     /// The writes in all batches that have not ended.
     writes: usize,
     /// One of those writes may need a timer.
@@ -40,7 +40,7 @@ pub(super) struct Batches {
 
 /// What the writes of a batch have in common.
 #[derive(Debug)]
-struct Head {
+struct BatchHeader {
     first_call: u64,
     server: ServerId,
     /// When the first write began.
@@ -50,8 +50,8 @@ struct Head {
 }
 
 #[derive(Debug)]
-struct Sent {
-    head: Head,
+struct SentBatch {
+    head: BatchHeader,
     first_request: u64,
     batch: WriteBatch,
     /// So many writes, from the first on, have ended.
@@ -66,17 +66,17 @@ impl Batches {
     /// When the oldest batch has waited so long that its server must be checked.
     pub(super) fn due_at(&self) -> Option<Duration> {
         let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
-        oldest.filter(|_| self.is_timed).map(|head| head.at + SILENCE)
+        oldest.filter(|_| self.is_timed).map(|head| head.at + SILENCE_TIMEOUT)
     }
 
     /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.
-    fn find(&self, id: u64, first: impl Fn(&Sent) -> u64) -> Option<usize> {
+    fn find(&self, id: u64, first: impl Fn(&SentBatch) -> u64) -> Option<usize> {
         let at = self.sent.partition_point(|sent| first(sent) <= id).checked_sub(1)?;
         self.sent.get(at).filter(|sent| id - first(sent) < sent.batch.count() as u64).map(|_| at)
     }
 }
 
-impl Machine {
+impl ClientMachine {
     /// Sets whether concurrent writes share requests. If so, the driver must call [`flush`](Self::flush) soon whenever
     /// [`unflushed`](Self::unflushed) is not 0.
     pub fn use_batches(&mut self, is_enabled: bool) {
@@ -102,23 +102,23 @@ impl Machine {
         self.servers.asked(head.at, head.server);
         let request = Request { id: first_request, body: Ask::WriteBatch(batch.clone()) };
         self.outputs.push(Output::Send(head.server, request));
-        self.batches.sent.push_back(Sent { head, first_request, batch, ended: 0 });
+        self.batches.sent.push_back(SentBatch { head, first_request, batch, ended: 0 });
     }
 
     /// Starts a write as part of a batch. `None`: it must be an ordinary call. A write without concurrent ones is, so that
-    /// it does not wait for a flush, except within [`EXPECTED_WITHIN`] of a response to several writes.
+    /// it does not wait for a flush, except within [`CONCURRENT_WITHIN`] of a response to several writes.
     pub(in crate::clerk) fn write_in_batch(
         &mut self,
         now: Duration,
         deadline: Duration,
-        write: Unencoded<'_>,
+        write: UnencodedWrite<'_>,
     ) -> Option<CallId> {
         let (now, server) = (self.now.max(now), self.servers.current());
         let is_in_flight = |id| !self.calls.get(id).is_some_and(Call::is_parked);
         let is_concurrent =
             now < self.batches.expects_several_until || self.numbers.highest().is_some_and(is_in_flight);
-        let is_known = matches!(write, Unencoded::Command(_)) || self.servers.is_since_0_4(server);
-        let suits = is_known && write.length() <= BATCHED_BYTES_MAX && deadline > now + SILENCE;
+        let is_known = matches!(write, UnencodedWrite::Command(_)) || self.servers.is_since_0_4(server);
+        let suits = is_known && write.length() <= BATCHED_BYTES_MAX && deadline > now + SILENCE_TIMEOUT;
         if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
             return None;
         }
@@ -129,7 +129,7 @@ impl Machine {
             self.flush();
             self.batches.commands.push(write);
         }
-        let head = || Head { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
+        let head = || BatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
         self.batches.is_timed =
@@ -159,14 +159,14 @@ impl Machine {
         answer: impl Fn(Index, R) -> Answer,
     ) {
         if results.len() > 1 {
-            self.batches.expects_several_until = self.now + EXPECTED_WITHIN;
+            self.batches.expects_several_until = self.now + CONCURRENT_WITHIN;
         }
         for (request, (index, result)) in (first..=u64::MAX).zip(results) {
             let answer = answer(index, result);
             match self.take_batched(request) {
                 Some(id) => {
                     self.saw_in_response(index);
-                    self.outputs.push(Output::Finish(id, Ending::Done(answer)));
+                    self.outputs.push(Output::Finish(id, CallOutcome::Done(answer)));
                 }
                 None => self.single_response(server, request, Ok(answer)),
             }
@@ -200,7 +200,7 @@ impl Machine {
 
     /// Splits the batches whose timers are due.
     pub(super) fn split_due_batches(&mut self) {
-        while self.batches.sent.front().is_some_and(|sent| sent.head.at + SILENCE <= self.now) {
+        while self.batches.sent.front().is_some_and(|sent| sent.head.at + SILENCE_TIMEOUT <= self.now) {
             self.split(0);
         }
     }
@@ -213,25 +213,27 @@ impl Machine {
 
     /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
     fn split(&mut self, at: usize) {
-        let Some(Sent { head, first_request, batch, ended }) = self.batches.sent.remove(at) else { return };
+        let Some(SentBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
+            return;
+        };
         sometimes!("a write batch was split into single calls");
         self.batches.writes -= batch.count() - ended;
-        for (place, ((number, operation), deadline)) in
+        for (position, ((number, operation), deadline)) in
             (0..).zip(batch.operations().zip(head.deadlines)).skip(ended)
         {
-            let (id, request) = (CallId(head.first_call + place), first_request + place);
+            let (id, request) = (CallId(head.first_call + position), first_request + position);
             let change = match operation {
-                Operation::Command(change) => Change::Command(change.into()),
-                Operation::Transaction(transaction) => Change::Transaction(transaction.into()),
+                Operation::Command(change) => WritePayload::Command(change.into()),
+                Operation::Transaction(transaction) => WritePayload::Transaction(transaction.into()),
             };
-            let mut call = Call::new(What::Write { number: Some(number), change }, deadline);
+            let mut call = Call::new(CallKind::Write { number: Some(number), change }, deadline);
             call.is_bound = true;
             call.attempts.push(request);
             self.requests.insert(request, id);
             self.calls.insert(id, call);
             self.calls.set_state(
                 id,
-                State::Sent { server: head.server, at: head.at, check: self.first_check(head.at) },
+                CallState::Sent { server: head.server, at: head.at, check: self.first_check(head.at) },
             );
         }
     }

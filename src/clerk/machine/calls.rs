@@ -9,7 +9,7 @@ use smallvec::SmallVec;
 
 use super::id_map::IdMap;
 use super::voids::Void;
-use super::{CallId, Ending, NEVER, ServerId};
+use super::{CallId, CallOutcome, NEVER, ServerId};
 use crate::kv::RequestId;
 use crate::kv::{Command, SessionId, Transaction};
 use crate::wire::client::{Answer, Ask, Query};
@@ -17,10 +17,10 @@ use crate::wire::members::AdminRequest;
 use crate::wire::turn::{self, Ticket, TurnRequest};
 
 #[derive(Debug)]
-pub(super) enum What {
+pub(super) enum CallKind {
     Write {
         number: Option<RequestId>,
-        change: Change,
+        change: WritePayload,
     },
     Read {
         query: Query,
@@ -30,7 +30,7 @@ pub(super) enum What {
     ReadAt {
         query: Query,
         at_least: Index,
-        first: First,
+        first: FirstServer,
     },
     Stale {
         query: Query,
@@ -46,12 +46,12 @@ pub(super) enum What {
 
 /// Which server is tried first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum First {
+pub(super) enum FirstServer {
     Leader,
     Nearest,
 }
 
-impl What {
+impl CallKind {
     /// How long a server may hold back its response: the wait of a long poll.
     pub(super) fn wait(&self) -> Duration {
         match self {
@@ -66,13 +66,13 @@ impl What {
 
 /// The operation that is executed exactly once under one sequence number.
 #[derive(Clone, Debug)]
-pub(super) enum Change {
+pub(super) enum WritePayload {
     Command(Command),
     Transaction(Transaction),
 }
 
 #[derive(Debug)]
-pub(super) enum State {
+pub(super) enum CallState {
     /// To be sent.
     Ready,
     /// Will be ready at this time.
@@ -87,9 +87,9 @@ pub(super) enum State {
 
 #[derive(Debug)]
 pub(super) struct Call {
-    pub(super) what: What,
+    pub(super) what: CallKind,
     deadline: Duration,
-    state: State,
+    state: CallState,
     /// An attempt may have been executed.
     pub(super) doubtful: bool,
     /// The request ids of the attempts that were not definitely refused. A late response still counts.
@@ -97,11 +97,11 @@ pub(super) struct Call {
     /// The number of backoff pauses so far.
     pub(super) pauses: u32,
     /// How the call ends if its deadline passes before another attempt gets a response.
-    pub(super) setback: Option<Ending>,
+    pub(super) fallback: Option<CallOutcome>,
     /// Set once a void is sent for the write.
     pub(super) void: Option<Box<Void>>,
     /// The outcome of a parked write, if it has become known.
-    pub(super) outcome: Option<Box<Ending>>,
+    pub(super) outcome: Option<Box<CallOutcome>>,
     /// The sequence number was already refused once as another client's. A second such refusal has a different cause.
     pub(super) renumbered: bool,
     /// The call ends at a cluster change: it was sent to the current cluster, or its caller bound it.
@@ -113,15 +113,15 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new(what: What, deadline: Duration) -> Self {
+    pub(super) fn new(what: CallKind, deadline: Duration) -> Self {
         Self {
             what,
             deadline,
-            state: State::Ready,
+            state: CallState::Ready,
             doubtful: false,
             attempts: SmallVec::new(),
             pauses: 0,
-            setback: None,
+            fallback: None,
             void: None,
             outcome: None,
             renumbered: false,
@@ -139,7 +139,7 @@ impl Call {
         self.is_urgent
     }
 
-    pub(super) fn state(&self) -> &State {
+    pub(super) fn state(&self) -> &CallState {
         &self.state
     }
 
@@ -148,19 +148,19 @@ impl Call {
     }
 
     pub(super) fn is_parked(&self) -> bool {
-        matches!(self.state, State::Parked)
+        matches!(self.state, CallState::Parked)
     }
 
     pub(super) fn is_blocked(&self) -> bool {
-        matches!(self.state, State::Blocked)
+        matches!(self.state, CallState::Blocked)
     }
 
     pub(super) fn is_sent(&self) -> bool {
-        matches!(self.state, State::Sent { .. })
+        matches!(self.state, CallState::Sent { .. })
     }
 
     pub(super) fn is_numbered_write(&self) -> bool {
-        matches!(self.what, What::Write { number: Some(_), .. })
+        matches!(self.what, CallKind::Write { number: Some(_), .. })
     }
 
     /// Whether this is a write that a server may have executed.
@@ -169,51 +169,53 @@ impl Call {
     }
 
     pub(super) fn is_sent_to(&self, server: ServerId) -> bool {
-        matches!(self.state, State::Sent { server: to, .. } if to == server)
+        matches!(self.state, CallState::Sent { server: to, .. } if to == server)
     }
 
     /// Whether this is an admin request whose caller must learn that it may have taken effect. A joiner just asks again.
     pub(super) fn is_operator_request(&self) -> bool {
-        matches!(&self.what, What::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
+        matches!(&self.what, CallKind::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.
     pub(super) fn is_new(&self) -> bool {
         match &self.what {
-            What::Write { change: Change::Transaction(_), .. } | What::ReadAt { .. } => true,
-            What::Read { query, .. } | What::Stale { query, .. } => {
+            CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
+            CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {
                 matches!(
                     query,
                     Query::Select(_) | Query::WatchRequest(_) | Query::Entry { .. } | Query::Snapshot(_)
                 )
             }
-            What::Write { change: Change::Command(_), .. } | What::Close(_) | What::NodeInfo(_) => false,
+            CallKind::Write { change: WritePayload::Command(_), .. }
+            | CallKind::Close(_)
+            | CallKind::NodeInfo(_) => false,
         }
     }
 
     pub(super) fn is_in_session(&self) -> bool {
-        self.is_numbered_write() || matches!(self.what, What::Close(_))
+        self.is_numbered_write() || matches!(self.what, CallKind::Close(_))
     }
 
     /// Sets the fallback outcome, but keeps a stale response: that is better than an error.
-    pub(super) fn set_back(&mut self, setback: Ending) {
+    pub(super) fn set_back(&mut self, fallback: CallOutcome) {
         if self.older_answer().is_none() {
-            self.setback = Some(setback);
+            self.fallback = Some(fallback);
         }
     }
 
     /// For a stale read, the response of a server that had not applied enough of the log.
     pub(super) fn older_answer(&self) -> Option<&Answer> {
-        if let Some(Ending::Done(older)) = &self.setback { Some(older) } else { None }
+        if let Some(CallOutcome::Done(older)) = &self.fallback { Some(older) } else { None }
     }
 
     /// When the call's next timer fires.
     fn timer(&self) -> Option<Duration> {
         let at = match self.state {
-            State::Pausing(until) => until.min(self.deadline),
-            State::Sent { check, .. } => check.min(self.deadline),
-            State::Ready | State::Blocked => self.deadline,
-            State::Parked => NEVER,
+            CallState::Pausing(until) => until.min(self.deadline),
+            CallState::Sent { check, .. } => check.min(self.deadline),
+            CallState::Ready | CallState::Blocked => self.deadline,
+            CallState::Parked => NEVER,
         };
         Some(at).filter(|at| *at != NEVER)
     }
@@ -256,7 +258,7 @@ impl Calls {
         self.all.remove(&id)
     }
 
-    pub(super) fn set_state(&mut self, id: CallId, state: State) {
+    pub(super) fn set_state(&mut self, id: CallId, state: CallState) {
         self.change(id, |call| call.state = state);
     }
 
@@ -275,9 +277,9 @@ impl Calls {
     fn enter_queue(&mut self, id: CallId) {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
-            State::Ready => _ = self.ready.insert(id),
-            State::Blocked => _ = self.blocked.insert((Reverse(call.is_urgent), id)),
-            State::Pausing(_) | State::Sent { .. } | State::Parked => {}
+            CallState::Ready => _ = self.ready.insert(id),
+            CallState::Blocked => _ = self.blocked.insert((Reverse(call.is_urgent), id)),
+            CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
         self.timers.extend(call.timer().map(|at| (at, id)));
     }
@@ -285,9 +287,9 @@ impl Calls {
     fn leave_queue(&mut self, id: CallId) {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
-            State::Ready => _ = self.ready.remove(&id),
-            State::Blocked => _ = self.blocked.remove(&(Reverse(call.is_urgent), id)),
-            State::Pausing(_) | State::Sent { .. } | State::Parked => {}
+            CallState::Ready => _ = self.ready.remove(&id),
+            CallState::Blocked => _ = self.blocked.remove(&(Reverse(call.is_urgent), id)),
+            CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
         if let Some(at) = call.timer() {
             self.timers.remove(&(at, id));

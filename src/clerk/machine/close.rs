@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use super::calls::Call;
-use super::{CallId, Ending, Machine};
+use super::{CallId, CallOutcome, ClientMachine};
 use crate::wire::client::Refusal;
 
-impl Machine {
+impl ClientMachine {
     /// Ends every call that has certainly had no effect. The writes that may have been executed go on.
     pub fn stop_calls(&mut self, now: Duration) {
         self.pass_to(now);
         let harmless = self.calls.iter().filter(|(_, call)| !may_be_executed(call));
         for id in harmless.map(|(id, _)| id).collect::<Vec<CallId>>() {
-            self.finish(id, Ending::NotDone(Refusal::Stopping));
+            self.finish(id, CallOutcome::NotDone(Refusal::Stopping));
         }
     }
 

@@ -19,8 +19,8 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, Change, What};
-use super::{CallId, Cause, Ending, Machine, Output, ServerId, Unreached};
+use super::calls::{Call, CallKind, WritePayload};
+use super::{CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, Output, ServerId};
 use crate::kv::Command;
 use crate::wire::client::{Answer, Ask, NodeCluster};
 use crate::wire::cluster::ClusterUuid;
@@ -39,7 +39,7 @@ pub struct ServerInfo {
 
 /// The client's current cluster.
 #[derive(Debug, Default)]
-pub(super) struct Cluster {
+pub(super) struct CurrentCluster {
     /// `None` until a server has reported it.
     id: Option<ClusterUuid>,
     era: u32,
@@ -52,13 +52,13 @@ pub(super) struct Cluster {
     changes: u64,
 }
 
-enum Verdict {
+enum ServerVerdict {
     Accept,
     Change,
-    Refuse(Cause, String),
+    Refuse(ConnectFailureKind, String),
 }
 
-impl Machine {
+impl ClientMachine {
     /// Refuses every server that does not report this id. Call it before any other input.
     pub fn pin(&mut self, id: ClusterUuid) {
         (self.cluster.id, self.cluster.is_pinned) = (Some(id), true);
@@ -93,45 +93,50 @@ impl Machine {
             return;
         }
         match self.judge(server, info) {
-            Verdict::Accept => self.accept(server, info),
-            Verdict::Change => {
+            ServerVerdict::Accept => self.accept(server, info),
+            ServerVerdict::Change => {
                 self.change_cluster(server, info);
                 self.accept(server, info);
             }
-            Verdict::Refuse(cause, why) => {
+            ServerVerdict::Refuse(cause, why) => {
                 self.disconnect(server);
-                if cause == Cause::OtherCluster && !self.servers.any_is_up_for_us() {
+                if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_for_us() {
                     // The decision to change cluster needs a recent connection attempt to every server.
                     self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
                 }
                 let address = self.servers.address(server).map_or("", Address::as_str);
                 let why = format!("{address} {why}");
-                self.connect_failed(now, server, Unreached { why, cause });
+                self.connect_failed(now, server, ConnectFailure { why, cause });
             }
         }
     }
 
-    fn judge(&self, server: ServerId, info: ServerInfo) -> Verdict {
+    fn judge(&self, server: ServerId, info: ServerInfo) -> ServerVerdict {
         let (ours, theirs) = (&self.cluster, info.cluster.id());
         if theirs.is_some() && theirs == ours.id {
-            return Verdict::Accept;
+            return ServerVerdict::Accept;
         }
         if let Some(pinned) = ours.id.filter(|_| ours.is_pinned) {
             let (cause, what) = match info.cluster {
-                NodeCluster::Id(id) => (Cause::Stranger, format!("belongs to cluster {id}")),
-                NodeCluster::NoId => (Cause::Refusal, "has no cluster id yet".into()),
-                NodeCluster::Untold => (Cause::Refusal, "is too old to report its cluster id".into()),
+                NodeCluster::Id(id) => (ConnectFailureKind::Stranger, format!("belongs to cluster {id}")),
+                NodeCluster::NoId => (ConnectFailureKind::Refusal, "has no cluster id yet".into()),
+                NodeCluster::Untold => {
+                    (ConnectFailureKind::Refusal, "is too old to report its cluster id".into())
+                }
             };
-            return Verdict::Refuse(cause, format!("{what}, and this client is pinned to cluster {pinned}"));
+            return ServerVerdict::Refuse(
+                cause,
+                format!("{what}, and this client is pinned to cluster {pinned}"),
+            );
         }
         let (era, conflict) = (info.era.unwrap_or(ours.era), theirs.zip(ours.id));
         if era == ours.era && conflict.is_none() {
-            return Verdict::Accept;
+            return ServerVerdict::Accept;
         }
         if self.servers.address(server).is_none() {
-            return Verdict::Change;
+            return ServerVerdict::Change;
         }
-        let refuse = |why| Verdict::Refuse(Cause::OtherCluster, why);
+        let refuse = |why| ServerVerdict::Refuse(ConnectFailureKind::OtherCluster, why);
         // Members from before a restore may still form a quorum, with a different history.
         if era < ours.era {
             return refuse(format!(
@@ -145,7 +150,7 @@ impl Machine {
             None => era == ours.era && self.servers.another_may_answer(self.now, server),
         };
         match conflict {
-            _ if !stays => Verdict::Change,
+            _ if !stays => ServerVerdict::Change,
             Some((theirs, ours)) => {
                 refuse(format!("belongs to cluster {theirs}, and this client uses cluster {ours}"))
             }
@@ -195,8 +200,9 @@ impl Machine {
         if let Some(session) = self.numbers.id() {
             self.numbers.ended(session);
         }
-        (self.opening, self.unopened) = (None, None);
-        (self.seen, self.told, self.confirmed, self.looked_in_vain) = (Index(0), Index(0), None, false);
+        (self.opening, self.open_refusal) = (None, None);
+        (self.seen, self.seen_in_responses, self.confirmed, self.found_no_fresh_server) =
+            (Index(0), Index(0), None, false);
     }
 
     /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.
@@ -204,18 +210,20 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_write_in_doubt();
         match &mut call.what {
-            What::Write { number, .. } => *number = None,
-            What::ReadAt { at_least: index, .. } | What::Stale { seen: index, .. } => *index = Index(0),
+            CallKind::Write { number, .. } => *number = None,
+            CallKind::ReadAt { at_least: index, .. } | CallKind::Stale { seen: index, .. } => {
+                *index = Index(0)
+            }
             // In the new cluster this session id may be another client's.
-            What::Close(session) => *session = None,
-            What::Read { .. } | What::NodeInfo(_) => {}
+            CallKind::Close(session) => *session = None,
+            CallKind::Read { .. } | CallKind::NodeInfo(_) => {}
         }
         if call.is_parked() {
             // `resume` ends it: a parked write without a sequence number counts as expired.
         } else if in_doubt {
-            self.finish(id, Ending::Expired);
+            self.finish(id, CallOutcome::Expired);
         } else if call.is_bound || names_versions(call) {
-            self.finish(id, Ending::ClusterChanged);
+            self.finish(id, CallOutcome::ClusterChanged);
         }
     }
 
@@ -257,9 +265,9 @@ pub(super) fn confirmed(ask: Ask) -> Ask {
 
 /// Whether a write may depend on versions that were read in the old cluster.
 fn names_versions(call: &Call) -> bool {
-    let What::Write { change, .. } = &call.what else { return false };
+    let CallKind::Write { change, .. } = &call.what else { return false };
     match change {
-        Change::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),
-        Change::Transaction(transaction) => transaction.has_conditions(),
+        WritePayload::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),
+        WritePayload::Transaction(transaction) => transaction.has_conditions(),
     }
 }

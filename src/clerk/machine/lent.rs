@@ -7,13 +7,13 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::{Machine, Reads};
+use super::{ClientMachine, Reads};
 use crate::kv::{HeldStates, LogTime, ReadResult, SnapshotRequest, StateMachine, Wanted};
 use crate::wire::client::{Answer, Query};
 
 /// A node's applied state. It shares its memory with the node's map, and never changes.
 #[derive(Clone, Debug)]
-pub struct Lent {
+pub struct LentMap {
     /// The map, without its sessions.
     pub map: StateMachine,
     /// The node's read snapshots.
@@ -49,7 +49,7 @@ impl ReadFloor {
     }
 }
 
-impl Lent {
+impl LentMap {
     /// Whether this state is as fresh as `reads` requires, for a client with this floor.
     pub fn serves(&self, reads: Reads, floor: ReadFloor, now: impl FnOnce() -> Duration) -> bool {
         let needs_no_quorum = || match reads {
@@ -63,7 +63,7 @@ impl Lent {
     /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
     ///
     /// # Errors
-    /// A table cannot be read, or not without waiting: see [`Lent::blocking`].
+    /// A table cannot be read, or not without waiting: see [`LentMap::blocking`].
     pub fn answer(&self, query: &Query, age: impl FnOnce() -> Duration) -> ReadResult<Option<Answer>> {
         let (map, index) = (&self.map, self.map.applied_index());
         Ok(match query {
@@ -96,7 +96,7 @@ impl Lent {
     }
 }
 
-impl Machine {
+impl ClientMachine {
     /// What this client's reads must see.
     pub fn read_floor(&self) -> ReadFloor {
         ReadFloor { seen: self.seen, confirmed: self.confirmed }

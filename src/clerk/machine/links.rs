@@ -2,26 +2,26 @@
 
 use std::time::Duration;
 
-use super::calls::{First, State, What};
-use super::{CallId, Cause, Ending, Machine, ServerId, Unreached};
+use super::calls::{CallKind, CallState, FirstServer};
+use super::{CallId, CallOutcome, ClientMachine, ConnectFailure, ConnectFailureKind, ServerId};
 use crate::wire::client::Refusal;
 
-impl Machine {
+impl ClientMachine {
     /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
     pub(super) fn server_for(&self, id: CallId) -> ServerId {
         let holder = self.calls.get(id).and_then(|call| self.holders.of(&call.what));
         if let Some(holder) = holder.filter(|holder| self.servers.is_up(*holder)) {
             return holder;
         }
-        let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.setback.is_none());
+        let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
         let near = first.and_then(|call| match call.what {
-            What::Stale { .. } => self.servers.local(self.now),
-            What::ReadAt { first: First::Nearest, .. } => self.servers.nearest(self.now),
-            What::ReadAt { .. }
-            | What::Read { .. }
-            | What::Write { .. }
-            | What::Close(_)
-            | What::NodeInfo(_) => None,
+            CallKind::Stale { .. } => self.servers.local(self.now),
+            CallKind::ReadAt { first: FirstServer::Nearest, .. } => self.servers.nearest(self.now),
+            CallKind::ReadAt { .. }
+            | CallKind::Read { .. }
+            | CallKind::Write { .. }
+            | CallKind::Close(_)
+            | CallKind::NodeInfo(_) => None,
         });
         near.unwrap_or(self.servers.current())
     }
@@ -46,7 +46,7 @@ impl Machine {
         };
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
         let failure = leader.and_then(|(_, address)| self.servers.unreached_at(address));
-        if failure.is_some_and(|failure| failure.cause == Cause::OtherCluster) {
+        if failure.is_some_and(|failure| failure.cause == ConnectFailureKind::OtherCluster) {
             self.servers.doubt_cluster(server);
         }
         self.learn_soon();
@@ -62,7 +62,7 @@ impl Machine {
     }
 
     /// A connection could not be made.
-    pub fn connect_failed(&mut self, now: Duration, server: ServerId, why: Unreached) {
+    pub fn connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         self.pass_to(now);
         self.servers.connect_failed(self.now, server, why);
         if self.servers.is_hopeless() {
@@ -79,7 +79,7 @@ impl Machine {
                 self.calls.get_mut(id).filter(|call| !(call.doubtful && call.is_numbered_write()))
             {
                 // An earlier refusal would hide the reason, and suggest a retry.
-                call.setback.take_if(|setback| matches!(setback, Ending::NotDone(_)));
+                call.fallback.take_if(|fallback| matches!(fallback, CallOutcome::NotDone(_)));
                 self.give_up(id);
             }
         }
@@ -104,7 +104,7 @@ impl Machine {
                 call.rule_out(request);
                 self.requests.remove(&request);
             }
-            self.calls.set_state(id, State::Ready);
+            self.calls.set_state(id, CallState::Ready);
         }
         self.link_down(now, server);
     }
@@ -130,7 +130,7 @@ impl Machine {
             if let Some(call) = self.calls.get_mut(id) {
                 call.doubtful = true;
             }
-            self.calls.set_state(id, State::Ready);
+            self.calls.set_state(id, CallState::Ready);
         }
     }
 
@@ -138,7 +138,7 @@ impl Machine {
     pub(super) fn stop_all(&mut self) {
         for id in self.calls.unsent() {
             if let Some(call) = self.calls.get_mut(id) {
-                call.set_back(Ending::NotDone(Refusal::Stopping));
+                call.set_back(CallOutcome::NotDone(Refusal::Stopping));
             }
             self.give_up(id);
         }

@@ -5,61 +5,61 @@
 
 use std::time::Duration;
 
-use super::{CallId, Machine};
+use super::{CallId, ClientMachine};
 use crate::wire::client::Ask;
 use crate::wire::members::{Address, MemberRole, Members};
 
 /// The refresh interval: half the default time after which a dead member is replaced. In a longer interval, all members that the
 /// client knows could be replaced one after the other.
-const PAUSE: Duration = Duration::from_secs(5);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay of the refresh after a redirect. A client that makes a single call is gone by then.
-const SOON: Duration = Duration::from_secs(1);
+const EARLY_REFRESH_DELAY: Duration = Duration::from_secs(1);
 const REFRESH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The state of the periodic refresh of the list of members.
 #[derive(Debug, Default)]
-pub(super) struct Lessons {
+pub(super) struct MemberRefresh {
     /// `None`: this client does not refresh the list.
     due: Option<Duration>,
-    under_way: Option<CallId>,
+    in_flight: Option<CallId>,
     /// The restore epoch and log index of the latest list.
     latest: (u32, u64),
 }
 
-impl Lessons {
+impl MemberRefresh {
     pub(super) fn due_at(&self) -> Option<Duration> {
         self.due
     }
 }
 
-impl Machine {
+impl ClientMachine {
     /// Starts refreshing the list of servers periodically.
     pub fn keep_up(&mut self) {
-        self.lessons.due = Some(self.now + PAUSE);
+        self.member_refresh.due = Some(self.now + REFRESH_INTERVAL);
     }
 
     /// Brings the next refresh forward, because the membership may have changed.
     pub(super) fn learn_soon(&mut self) {
-        let soon = self.now + SOON;
-        self.lessons.due = self.lessons.due.map(|due| due.min(soon));
+        let soon = self.now + EARLY_REFRESH_DELAY;
+        self.member_refresh.due = self.member_refresh.due.map(|due| due.min(soon));
     }
 
     pub(super) fn learn_if_due(&mut self) {
-        if self.lessons.due.is_none_or(|due| due > self.now) {
+        if self.member_refresh.due.is_none_or(|due| due > self.now) {
             return;
         }
-        self.lessons.due = Some(self.now + PAUSE);
+        self.member_refresh.due = Some(self.now + REFRESH_INTERVAL);
         self.stop_lesson();
         // An unused client does not connect just to refresh the list.
         if !self.servers.any_is_up() {
             return;
         }
-        self.lessons.under_way = Some(self.ask(self.now, self.now + REFRESH_TIMEOUT, Ask::Members));
+        self.member_refresh.in_flight = Some(self.ask(self.now, self.now + REFRESH_TIMEOUT, Ask::Members));
     }
 
     /// Cancels the refresh in flight, for which no caller waits.
     pub(super) fn stop_lesson(&mut self) {
-        if let Some(call) = self.lessons.under_way.take() {
+        if let Some(call) = self.member_refresh.in_flight.take() {
             self.remove(call);
         }
     }
@@ -72,16 +72,16 @@ impl Machine {
     /// The next list of members comes from another cluster, so its index is not comparable with the latest one.
     pub(super) fn forget_members(&mut self) {
         self.stop_lesson();
-        self.lessons.latest = (0, 0);
+        self.member_refresh.latest = (0, 0);
     }
 
     /// Updates the list of servers from a server's list of members.
     pub(super) fn learn(&mut self, members: &Members) {
         let of = (members.era, members.index);
-        if of < self.lessons.latest || members.members.is_empty() {
+        if of < self.member_refresh.latest || members.members.is_empty() {
             return;
         }
-        self.lessons.latest = of;
+        self.member_refresh.latest = of;
         let stay = members.members.iter().filter(|member| member.role != MemberRole::Leaving);
         // A node that listens on a wildcard address and advertises no other does not know its own address.
         let can_be_called = |address: &Address| {

@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
-use super::calls::What;
-use super::servers::SILENCE;
-use super::{CallId, Ending, Machine, NEVER};
+use super::calls::CallKind;
+use super::servers::SILENCE_TIMEOUT;
+use super::{CallId, CallOutcome, ClientMachine, NEVER};
 use crate::wire::client::{Answer, Refusal};
 
-impl Machine {
+impl ClientMachine {
     /// Makes this the client of a private map. Call it before any other input.
     pub fn make_private(&mut self) {
         self.is_private = true;
@@ -16,7 +16,7 @@ impl Machine {
 
     /// When a request that is sent `at` this time is first checked for silence.
     pub(super) fn first_check(&self, at: Duration) -> Duration {
-        if self.is_private { NEVER } else { at + SILENCE }
+        if self.is_private { NEVER } else { at + SILENCE_TIMEOUT }
     }
 
     /// Whether a call with this deadline needs no timer at all.
@@ -31,7 +31,7 @@ impl Machine {
         let index = body.as_ref().ok().and_then(Answer::index);
         match body {
             Ok(answer) => {
-                call.outcome = Some(Box::new(call.voided_by(&answer).unwrap_or(Ending::Done(answer))))
+                call.outcome = Some(Box::new(call.voided_by(&answer).unwrap_or(CallOutcome::Done(answer))))
             }
             Err(Refusal::Lost) => return,
             Err(_) => {
@@ -43,7 +43,7 @@ impl Machine {
                 call.outcome = call.refused_throughout().map(Box::new);
             }
         }
-        if let What::Write { number, .. } = &mut call.what
+        if let CallKind::Write { number, .. } = &mut call.what
             && let Some(number) = number.take()
         {
             self.numbers.resolved(number);
@@ -52,19 +52,19 @@ impl Machine {
     }
 
     /// Removes a write that has ended as unknown, if its outcome has become known since.
-    pub fn take_outcome(&mut self, id: CallId) -> Option<Ending> {
+    pub fn take_outcome(&mut self, id: CallId) -> Option<CallOutcome> {
         let outcome = self.calls.get_mut(id)?.outcome.take()?;
         self.remove(id);
         Some(*outcome)
     }
 
     /// What a call of a private map ends with at its deadline. A node that has not begun to serve is merely slow.
-    pub(super) fn without_a_cluster(&self, ending: Ending) -> Ending {
+    pub(super) fn without_a_cluster(&self, ending: CallOutcome) -> CallOutcome {
         match ending {
-            Ending::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))
+            CallOutcome::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))
                 if self.is_private =>
             {
-                Ending::NoAnswer
+                CallOutcome::NoAnswer
             }
             ending => ending,
         }

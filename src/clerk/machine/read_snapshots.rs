@@ -6,8 +6,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::calls::What;
-use super::{Machine, NEVER, Output, Reads, ServerId};
+use super::calls::CallKind;
+use super::{ClientMachine, NEVER, Output, Reads, ServerId};
 use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request};
 
@@ -17,20 +17,20 @@ const HOLDERS_MAX: usize = 16_384;
 pub(in crate::clerk) const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
-pub(super) struct Holders {
+pub(super) struct ReadSnapshotHolders {
     held: BTreeMap<ReadSnapshotId, ServerId>,
     /// The token of each request to open a snapshot that has no response, by request id.
     opening: BTreeMap<u64, u64>,
 }
 
-impl Holders {
+impl ReadSnapshotHolders {
     /// The server that holds the read snapshot which this call needs.
-    pub(super) fn of(&self, call: &What) -> Option<ServerId> {
+    pub(super) fn of(&self, call: &CallKind) -> Option<ServerId> {
         self.held.get(&request(call)?.id()?).copied()
     }
 
     /// Records an attempt of a call.
-    pub(super) fn asked(&mut self, call: &What, attempt: u64) {
+    pub(super) fn asked(&mut self, call: &CallKind, attempt: u64) {
         if let Some(SnapshotRequest::Open { token }) = request(call) {
             self.opening.insert(attempt, *token);
             if self.opening.len() > HOLDERS_MAX {
@@ -47,7 +47,7 @@ impl Holders {
     }
 
     /// Records a server's response to a call.
-    pub(super) fn answered(&mut self, call: &What, server: ServerId, answer: &Answer) {
+    pub(super) fn answered(&mut self, call: &CallKind, server: ServerId, answer: &Answer) {
         if let Answer::Snapshot { index, response: SnapshotResponse::Opened } = answer
             && let Some(SnapshotRequest::Open { token }) = request(call)
         {
@@ -59,14 +59,14 @@ impl Holders {
     }
 
     /// Records the end of a call, with or without a response.
-    pub(super) fn ended(&mut self, call: &What) {
+    pub(super) fn ended(&mut self, call: &CallKind) {
         if let Some(SnapshotRequest::Close(id)) = request(call) {
             self.held.remove(id);
         }
     }
 }
 
-impl Machine {
+impl ClientMachine {
     /// Closes the snapshots that were opened with `token`, except the one that the caller has got.
     pub fn close_snapshots(&mut self, now: Duration, token: u64, except: Option<ReadSnapshotId>) {
         self.pass_to(now);
@@ -101,15 +101,15 @@ fn closing(id: ReadSnapshotId) -> Query {
     Query::Snapshot(SnapshotRequest::Close(id).into())
 }
 
-fn request(call: &What) -> Option<&SnapshotRequest> {
+fn request(call: &CallKind) -> Option<&SnapshotRequest> {
     match call {
-        What::Read { query, .. } | What::ReadAt { query, .. } | What::Stale { query, .. } => {
+        CallKind::Read { query, .. } | CallKind::ReadAt { query, .. } | CallKind::Stale { query, .. } => {
             if let Query::Snapshot(request) = query {
                 Some(request)
             } else {
                 None
             }
         }
-        What::Write { .. } | What::Close(_) | What::NodeInfo(_) => None,
+        CallKind::Write { .. } | CallKind::Close(_) | CallKind::NodeInfo(_) => None,
     }
 }

@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use raftmap_storage::types::Index;
 
-use super::calls::{Call, First, State, What};
-use super::{CallId, Ending, Machine, Output, ServerId};
-use crate::kv::Through;
+use super::calls::{Call, CallKind, CallState, FirstServer};
+use super::{CallId, CallOutcome, ClientMachine, Output, ServerId};
+use crate::kv::LoadedThrough;
 use crate::wire::client::{Answer, Query};
 
 /// The longest that a stale read searches for such a server (an election takes less), and at most half the call's remaining time.
-const CATCH_UP: Duration = Duration::from_secs(1);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The consistency level of reads: see [`Clerk::with_reads`](crate::Clerk::with_reads).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,26 +31,26 @@ pub enum Reads {
     Any,
 }
 
-impl Machine {
+impl ClientMachine {
     /// Starts a read.
     pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
         let is_within = |age| self.read_floor().is_within(age, now);
         let what = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
-            (Query::WatchRequest(watch), _) if watch.through != Through::Nothing => {
-                let first = if reads == Reads::Newest { First::Leader } else { First::Nearest };
-                What::ReadAt { at_least: Index(watch.after), query, first }
+            (Query::WatchRequest(watch), _) if watch.through != LoadedThrough::Nothing => {
+                let first = if reads == Reads::Newest { FirstServer::Leader } else { FirstServer::Nearest };
+                CallKind::ReadAt { at_least: Index(watch.after), query, first }
             }
             // Its state is fixed, so it needs no quorum.
             (Query::Snapshot(request), _) if request.id().is_some() => {
-                What::ReadAt { at_least: Index(0), query, first: First::Leader }
+                CallKind::ReadAt { at_least: Index(0), query, first: FirstServer::Leader }
             }
-            (_, Reads::Newest) => What::Read { query, begun: now },
-            (_, Reads::Within(age)) if !is_within(age) => What::Read { query, begun: now },
+            (_, Reads::Newest) => CallKind::Read { query, begun: now },
+            (_, Reads::Within(age)) if !is_within(age) => CallKind::Read { query, begun: now },
             (_, Reads::Own | Reads::Within(_)) | (Query::WatchRequest(_), Reads::Any) => {
-                What::ReadAt { query, at_least: self.seen, first: First::Nearest }
+                CallKind::ReadAt { query, at_least: self.seen, first: FirstServer::Nearest }
             }
-            (_, Reads::Any) => What::Stale { query, seen: self.seen, behind: Vec::new() },
+            (_, Reads::Any) => CallKind::Stale { query, seen: self.seen, behind: Vec::new() },
         };
         self.begin(now, deadline, what)
     }
@@ -62,7 +62,7 @@ impl Machine {
 
     /// Records a log index that another client has seen.
     pub fn saw(&mut self, index: Index) {
-        if index > self.told {
+        if index > self.seen_in_responses {
             self.first_since_saw = CallId(self.next_call);
         }
         self.seen = self.seen.max(index);
@@ -71,26 +71,26 @@ impl Machine {
     /// Records that a response reflects the state at `index`.
     pub(super) fn saw_in_response(&mut self, index: Index) {
         // This client's own response says nothing about an index that came from another client.
-        self.looked_in_vain &= self.told < self.seen && index < self.seen;
-        (self.seen, self.told) = (self.seen.max(index), self.told.max(index));
+        self.found_no_fresh_server &= self.seen_in_responses < self.seen && index < self.seen;
+        (self.seen, self.seen_in_responses) = (self.seen.max(index), self.seen_in_responses.max(index));
     }
 
     /// As [`saw_in_response`](Self::saw_in_response), with what follows if the call is a read.
     pub(super) fn told_of(&mut self, id: CallId, index: Index) {
         self.saw_in_response(index);
         match self.calls.get(id).map(|call| &call.what) {
-            Some(What::Read { begun, .. }) => {
+            Some(CallKind::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));
                 // A confirmed read covers all that any client saw before it began, so a higher index came from another log.
                 if id >= self.first_since_saw {
-                    (self.seen, self.looked_in_vain) = (self.told, false);
+                    (self.seen, self.found_no_fresh_server) = (self.seen_in_responses, false);
                 }
             }
             // Only a confirmed leader responds from a state before `at_least`, so that index came from another log.
-            Some(What::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
+            Some(CallKind::ReadAt { at_least, .. }) if index < *at_least && self.seen == *at_least => {
                 // A write may have been acknowledged meanwhile.
-                self.seen = if self.told < *at_least { self.told } else { index };
-                self.told = self.seen;
+                self.seen = if self.seen_in_responses < *at_least { self.seen_in_responses } else { index };
+                self.seen_in_responses = self.seen;
             }
             Some(_) | None => {}
         }
@@ -102,22 +102,22 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         let held = call.older_answer().and_then(Answer::index);
         if held <= older.index() {
-            call.setback = Some(Ending::Done(older));
+            call.fallback = Some(CallOutcome::Done(older));
         }
-        if let What::Stale { behind, .. } = &mut call.what
+        if let CallKind::Stale { behind, .. } = &mut call.what
             && !behind.contains(&server)
         {
             behind.push(server);
         }
         if held.is_none() {
             let left = call.deadline().saturating_sub(self.now);
-            self.calls.set_deadline(id, self.now + CATCH_UP.min(left / 2));
+            self.calls.set_deadline(id, self.now + CATCH_UP_TIMEOUT.min(left / 2));
         }
-        if self.looked_in_vain {
+        if self.found_no_fresh_server {
             return self.ask_the_connected(id);
         }
         if server != self.servers.current() {
-            return self.calls.set_state(id, State::Ready);
+            return self.calls.set_state(id, CallState::Ready);
         }
         self.servers.leave(self.now, server);
         self.pause_longer(id);
@@ -125,21 +125,21 @@ impl Machine {
 
     /// Tries each connected server once, without waiting for a catch-up. Connections that come up meanwhile serve later reads.
     fn ask_the_connected(&mut self, id: CallId) {
-        let Some(Call { what: What::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
+        let Some(Call { what: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
         if self.servers.turn_to_another(self.now, behind) {
-            return self.calls.set_state(id, State::Ready);
+            return self.calls.set_state(id, CallState::Ready);
         }
         self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
         self.give_up(id);
     }
 
     /// A stale read that ends with a lagging response has tried every server, so the next one skips the wait.
-    pub(super) fn nobody_has_more(&mut self, id: CallId, ending: &Ending) {
-        if let Some(Call { what: What::Stale { seen, .. }, .. }) = self.calls.get(id)
-            && matches!(ending, Ending::Done(_))
+    pub(super) fn nobody_has_more(&mut self, id: CallId, ending: &CallOutcome) {
+        if let Some(Call { what: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
+            && matches!(ending, CallOutcome::Done(_))
             && self.seen == *seen
         {
-            self.looked_in_vain = true;
+            self.found_no_fresh_server = true;
             self.servers.turn_to_another(self.now, &[]);
         }
     }

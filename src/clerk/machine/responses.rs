@@ -3,15 +3,15 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::calls::{Call, State, What};
-use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
+use super::calls::{Call, CallKind, CallState};
+use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, Output, ServerId};
 use crate::wire::client::{Answer, Query, Refusal, Response};
 use crate::wire::members::AdminError;
 
 /// The response id that servers use for a request that they cannot decode.
-const UNREADABLE: u64 = 0;
+const UNDECODABLE_REQUEST_ID: u64 = 0;
 
-impl Machine {
+impl ClientMachine {
     /// Handles a response from a server.
     pub fn response(&mut self, now: Duration, server: ServerId, response: Response) {
         self.pass_to(now);
@@ -49,7 +49,7 @@ impl Machine {
     pub(super) fn single_response(&mut self, server: ServerId, request: u64, body: Result<Answer, Refusal>) {
         self.split_batch_of_request(request);
         let opened_snapshot = self.holders.opened(request, &body);
-        if request == UNREADABLE {
+        if request == UNDECODABLE_REQUEST_ID {
             self.stop_lesson();
             self.not_understood(server);
         }
@@ -79,7 +79,7 @@ impl Machine {
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn not_understood(&mut self, server: ServerId) {
-        let is_new = |call: &Call| call.is_new() || matches!(call.what, What::NodeInfo(_));
+        let is_new = |call: &Call| call.is_new() || matches!(call.what, CallKind::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
@@ -87,20 +87,20 @@ impl Machine {
             };
             match &call.what {
                 // Any upgraded member can serve the watch.
-                What::ReadAt { query: Query::WatchRequest(_), .. } => {
-                    call.set_back(Ending::NotDone(Refusal::AdminRequest(older)));
+                CallKind::ReadAt { query: Query::WatchRequest(_), .. } => {
+                    call.set_back(CallOutcome::NotDone(Refusal::AdminRequest(older)));
                     self.servers.leave(self.now, server);
                     self.pause_longer(id);
                 }
-                What::ReadAt { query, .. } => {
-                    call.what = What::Read { query: query.clone(), begun: self.now };
-                    self.calls.set_state(id, State::Ready);
+                CallKind::ReadAt { query, .. } => {
+                    call.what = CallKind::Read { query: query.clone(), begun: self.now };
+                    self.calls.set_state(id, CallState::Ready);
                 }
-                What::Write { .. }
-                | What::Read { .. }
-                | What::Stale { .. }
-                | What::Close(_)
-                | What::NodeInfo(_) => self.not_supported(id, older),
+                CallKind::Write { .. }
+                | CallKind::Read { .. }
+                | CallKind::Stale { .. }
+                | CallKind::Close(_)
+                | CallKind::NodeInfo(_) => self.not_supported(id, older),
             }
         }
     }
@@ -108,9 +108,9 @@ impl Machine {
     /// A member that lacks support has done nothing. A doubtful call is retried: another member may have executed it.
     fn not_supported(&mut self, id: CallId, error: AdminError) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let ending = Ending::NotDone(Refusal::AdminRequest(error));
+        let ending = CallOutcome::NotDone(Refusal::AdminRequest(error));
         call.set_back(ending.clone());
-        if call.doubtful { self.pause(id, BUSY_PAUSES.1) } else { self.finish(id, ending) }
+        if call.doubtful { self.pause(id, BUSY_BACKOFF.1) } else { self.finish(id, ending) }
     }
 
     fn answered(&mut self, server: ServerId, id: CallId, answer: Answer) {
@@ -128,7 +128,7 @@ impl Machine {
             self.holders.answered(&call.what, server, &answer);
         }
         let index = answer.index().unwrap_or_default();
-        if let Some(Call { what: What::Stale { seen, .. }, .. }) = self.calls.get(id)
+        if let Some(Call { what: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && index < *seen
         {
             return self.look_for_newer(server, id, answer);
@@ -136,7 +136,7 @@ impl Machine {
         if answer.index().is_some() {
             self.told_of(id, index);
         }
-        self.finish(id, Ending::Done(answer));
+        self.finish(id, CallOutcome::Done(answer));
     }
 
     fn refused(&mut self, server: ServerId, id: CallId, request: u64, refusal: Refusal) {
@@ -146,7 +146,7 @@ impl Machine {
         if let Some(ending) = call.refused_throughout() {
             return self.finish(id, ending);
         }
-        call.set_back(Ending::NotDone(refusal.clone()));
+        call.set_back(CallOutcome::NotDone(refusal.clone()));
         let is_doubtful_write = call.doubtful && call.is_numbered_write();
         if matches!(refusal, Refusal::SessionExpired | Refusal::BadRequest { .. })
             && self.ask_for_the_other(id, was_void)
@@ -156,12 +156,12 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         match refusal {
             Refusal::Stopping if self.is_private && !is_doubtful_write => {
-                self.finish(id, Ending::NotDone(refusal));
+                self.finish(id, CallOutcome::NotDone(refusal));
             }
             Refusal::NotLeader { .. } | Refusal::Lost | Refusal::Stopping => {
                 match self.redirect(server, &refusal) {
                     Some(pause) => self.pause(id, pause),
-                    None => self.calls.set_state(id, State::Ready),
+                    None => self.calls.set_state(id, CallState::Ready),
                 }
             }
             Refusal::Busy | Refusal::SessionTableFull => {
@@ -186,7 +186,7 @@ impl Machine {
             | Refusal::PermissionDenied { .. }
             | Refusal::NotAllowed => match is_doubtful_write {
                 true => self.refused_in_doubt(server, id, was_void, refusal),
-                false => self.finish(id, Ending::NotDone(refusal)),
+                false => self.finish(id, CallOutcome::NotDone(refusal)),
             },
         }
     }
@@ -196,13 +196,13 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         if call.is_write_in_doubt() {
             call.doubtful = true;
-            self.calls.set_state(id, State::Parked);
-            return self.outputs.push(Output::Finish(id, Ending::Unknown));
+            self.calls.set_state(id, CallState::Parked);
+            return self.outputs.push(Output::Finish(id, CallOutcome::Unknown));
         }
         if call.is_operator_request() && (call.doubtful || call.is_sent()) {
             let waits_for = "the response to the request, which may have taken effect".into();
             return self
-                .finish(id, Ending::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })));
+                .finish(id, CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { waits_for })));
         }
         let ending = self.without_a_cluster(self.why_not(id));
         self.nobody_has_more(id, &ending);
@@ -215,22 +215,22 @@ impl Machine {
         failure.or_else(|| is_circle.then(|| "the node that answers there does not lead".into()))
     }
 
-    fn why_not(&self, id: CallId) -> Ending {
+    fn why_not(&self, id: CallId) -> CallOutcome {
         let call = self.calls.get(id);
         let blocked = call.is_some_and(Call::is_blocked);
         if let Some(limit) = self.full_window().filter(|_| blocked) {
-            return Ending::Full(limit);
+            return CallOutcome::Full(limit);
         }
-        let unopened = self.unopened.clone().filter(|_| blocked).map(Ending::NotDone);
-        let setback = unopened.or_else(|| call.and_then(|call| call.setback.clone()));
-        if let Some(Ending::NotDone(Refusal::NotLeader { leader: Some((leader, address)) })) = &setback
+        let open_refusal = self.open_refusal.clone().filter(|_| blocked).map(CallOutcome::NotDone);
+        let fallback = open_refusal.or_else(|| call.and_then(|call| call.fallback.clone()));
+        if let Some(CallOutcome::NotDone(Refusal::NotLeader { leader: Some((leader, address)) })) = &fallback
             && let Some(why) = self.why_unreached(*address)
         {
-            return Ending::LeaderUnreached { leader: leader.0, address: *address, why };
+            return CallOutcome::LeaderUnreached { leader: leader.0, address: *address, why };
         }
-        setback.unwrap_or_else(|| match self.servers.unreached() {
-            Some(failure) => Ending::Unreached(failure.why.clone()),
-            None => Ending::NoAnswer,
+        fallback.unwrap_or_else(|| match self.servers.unreached() {
+            Some(failure) => CallOutcome::Unreached(failure.why.clone()),
+            None => CallOutcome::NoAnswer,
         })
     }
 }

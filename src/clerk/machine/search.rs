@@ -1,7 +1,7 @@
 //! The search for the successor of a silent leader.
 //!
 //! A dead leader says nothing, and neither does one behind a slow link or disk. So silence alone moves no call before
-//! [`SILENCE`] is over. Once it has lasted long enough for an election, the client connects to the other servers and *probes*
+//! [`SILENCE_TIMEOUT`] is over. Once it has lasted long enough for an election, the client connects to the other servers and *probes*
 //! each with a linearizable read. Only a leader that a quorum confirms can answer that, and only such an answer from another node
 //! moves the calls. A search in vain costs a few refused reads: no write is sent twice, and none is put in doubt.
 
@@ -9,12 +9,12 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use super::calls::State;
-use super::servers::SILENCE;
-use super::{Machine, Output, ServerId};
+use super::calls::CallState;
+use super::servers::SILENCE_TIMEOUT;
+use super::{ClientMachine, Output, ServerId};
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, ServerTiming};
 
-impl Machine {
+impl ClientMachine {
     /// Records which node a server is, and its timing if it reports one. Call it for each new connection.
     pub fn greeted(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         self.servers.greeted(server, node, timing);
@@ -30,7 +30,7 @@ impl Machine {
                 self.probes.clear();
                 self.servers.search_at(since + after);
             }
-            Some(since) if self.now < since + SILENCE => self.probe(),
+            Some(since) if self.now < since + SILENCE_TIMEOUT => self.probe(),
             Some(_) | None => self.probes.clear(),
         }
     }
@@ -39,13 +39,13 @@ impl Machine {
     fn silent_since(&self) -> Option<Duration> {
         let current = self.servers.current();
         let calls = self.calls.iter().filter_map(|(_, call)| match *call.state() {
-            State::Sent { server, at, .. } => (server == current).then_some(at),
-            State::Ready | State::Pausing(_) | State::Blocked | State::Parked => None,
+            CallState::Sent { server, at, .. } => (server == current).then_some(at),
+            CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => None,
         });
-        let batch = self.batches.due_at().map(|due| due.saturating_sub(SILENCE));
+        let batch = self.batches.due_at().map(|due| due.saturating_sub(SILENCE_TIMEOUT));
         let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
         // Calls with short deadlines may all have ended.
-        let ended = self.servers.current_asked().filter(|asked| self.now < *asked + SILENCE);
+        let ended = self.servers.current_asked().filter(|asked| self.now < *asked + SILENCE_TIMEOUT);
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
         Some(oldest.max(self.servers.current_heard()))
     }

@@ -13,22 +13,22 @@ use crate::wire::turn::OUTRUN_BY;
 
 /// The client's session, if one is open, and its sequence numbers.
 #[derive(Debug)]
-pub struct Numbers {
+pub struct SequenceNumbers {
     id: Option<SessionId>,
     next: u64,
     /// By sequence number.
     unresolved: IdMap<u64, CallId>,
     window: u64,
-    random: Random,
+    random: RandomSource,
 }
 
 /// Draws random numbers only when they are needed, so that two clones of a process draw different ones.
-struct Random(Box<dyn FnMut() -> u64 + Send>);
+struct RandomSource(Box<dyn FnMut() -> u64 + Send>);
 
-impl Numbers {
+impl SequenceNumbers {
     /// Starts without a session. At most `window` numbers may be unresolved at once. `random` picks each session's first number.
     pub fn new(window: u64, random: impl FnMut() -> u64 + Send + 'static) -> Self {
-        let random = Random(Box::new(random));
+        let random = RandomSource(Box::new(random));
         Self { id: None, next: 1, unresolved: IdMap::default(), window, random }
     }
 
@@ -103,7 +103,7 @@ impl Numbers {
     }
 }
 
-impl fmt::Debug for Random {
+impl fmt::Debug for RandomSource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Random")
     }

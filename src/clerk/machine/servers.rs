@@ -10,24 +10,24 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use self::pace::Pace;
+use self::pace::RetryTiming;
 use crate::wire::client::{NodeCluster, ServerTiming};
 use crate::wire::members::Address;
 
 /// How long a server with an outstanding request may send nothing before another server is tried.
-pub(in crate::clerk) const SILENCE: Duration = Duration::from_millis(300);
+pub(in crate::clerk) const SILENCE_TIMEOUT: Duration = Duration::from_millis(300);
 /// How long a request may go unanswered at a server that answers others, and how long a server may refuse all requests as busy.
-const ATTEMPT: Duration = Duration::from_millis(1_000);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// How long redirects to a silent or unreachable server are ignored, unless it responds meanwhile.
-const SUSPICION: Duration = Duration::from_millis(1_000);
+const SUSPECT_DURATION: Duration = Duration::from_millis(1_000);
 /// The first and the longest handshake timeout. Each failure doubles it: on a slow path or a busy machine, a fixed timeout would
 /// fail every attempt.
-const HANDSHAKE: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
+const HANDSHAKE_TIMEOUTS: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(4));
 /// How long redirects must keep leading to a server that does not lead, before they count as a circle. A leader that has just
 /// stepped down is named for a moment too.
-const CIRCLING: Duration = Duration::from_millis(1_000);
+const REDIRECT_LOOP_AFTER: Duration = Duration::from_millis(1_000);
 /// How long redirects into a circle are ignored: enough to try every other server.
-const CIRCLE_AVOIDED: Duration = Duration::from_secs(5);
+const REDIRECT_LOOP_AVOIDED_FOR: Duration = Duration::from_secs(5);
 /// The most servers in the list, including discovered ones. A redirect to a further server is not followed.
 pub(in crate::clerk) const SERVERS_MAX: usize = 64;
 
@@ -49,16 +49,16 @@ pub enum ServerAddress {
 
 /// Why a server could not be connected to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Unreached {
+pub struct ConnectFailure {
     /// The error message.
     pub why: String,
     /// The kind of failure.
-    pub cause: Cause,
+    pub cause: ConnectFailureKind,
 }
 
 /// The kind of a connection failure. If several servers fail, the caller gets the kind that is declared last.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum ConnectFailureKind {
     /// No response.
     Silence,
     /// The server responds, and may accept this client later.
@@ -71,14 +71,14 @@ pub enum Cause {
     Revoked,
 }
 
-impl From<&str> for Unreached {
+impl From<&str> for ConnectFailure {
     fn from(why: &str) -> Self {
-        Self { why: why.into(), cause: Cause::Silence }
+        Self { why: why.into(), cause: ConnectFailureKind::Silence }
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Link {
+enum LinkState {
     Down {
         retry_at: Duration,
     },
@@ -92,24 +92,27 @@ enum Link {
 
 /// What has come of the redirects to a server.
 #[derive(Clone, Copy, Debug, Default)]
-struct Redirects {
+struct RedirectHistory {
     /// The leader whom the latest redirect named, until the server refuses a request.
     named: Option<NodeId>,
     /// When the server first and last refused a request that was redirected to it, without a long pause between.
-    in_vain: Option<(Duration, Duration)>,
+    refused_between: Option<(Duration, Duration)>,
     /// Until this time, redirects to the server are ignored. It still has its turn among the others.
     ignored_until: Duration,
 }
 
-impl Redirects {
+impl RedirectHistory {
     /// The server does not lead, and names `leader`. If that is whom it was taken for, the leader's address is wrong.
     fn refused(&mut self, now: Duration, leader: Option<NodeId>) {
         let Some(named) = self.named.take() else { return };
-        let first = self.in_vain.filter(|(_, last)| now < *last + CIRCLING).map_or(now, |(first, _)| first);
-        self.in_vain = Some((first, now));
-        if leader == Some(named) || first + CIRCLING <= now {
+        let first = self
+            .refused_between
+            .filter(|(_, last)| now < *last + REDIRECT_LOOP_AFTER)
+            .map_or(now, |(first, _)| first);
+        self.refused_between = Some((first, now));
+        if leader == Some(named) || first + REDIRECT_LOOP_AFTER <= now {
             sometimes!("a clerk was sent in a circle");
-            (self.in_vain, self.ignored_until) = (None, now + CIRCLE_AVOIDED);
+            (self.refused_between, self.ignored_until) = (None, now + REDIRECT_LOOP_AVOIDED_FOR);
         }
     }
 }
@@ -120,21 +123,21 @@ struct Server {
     /// The address that the name last resolved to, which other servers may use in redirects.
     found_at: Option<SocketAddr>,
     /// One of the client's initial servers, which always stay in the list.
-    given: bool,
-    link: Link,
+    is_initial: bool,
+    link: LinkState,
     /// When the server last sent any response.
-    heard: Duration,
+    last_response_at: Duration,
     /// When the first request after the server's last response was sent.
-    asked: Option<Duration>,
+    awaited_since: Option<Duration>,
     /// Since when the server has refused every request as busy.
     busy_since: Option<Duration>,
     /// The server was silent. Until this time, redirects to it are ignored.
     suspect_until: Duration,
-    redirects: Redirects,
+    redirects: RedirectHistory,
     /// The timeout of the next handshake.
     handshake: Duration,
     /// The time and reason of the latest connection attempt, if it failed.
-    unreached: Option<(Duration, Unreached)>,
+    unreached: Option<(Duration, ConnectFailure)>,
     /// What the server reported on its latest accepted connection.
     cluster: NodeCluster,
     /// The server's welcome was of client protocol 3 or later.
@@ -149,23 +152,23 @@ struct Server {
 }
 
 impl Server {
-    fn new(address: ServerAddress, given: bool) -> Self {
+    fn new(address: ServerAddress, is_initial: bool) -> Self {
         let link = match address {
-            ServerAddress::Remote(_) => Link::Down { retry_at: Duration::ZERO },
-            ServerAddress::Local { .. } => Link::Up,
+            ServerAddress::Remote(_) => LinkState::Down { retry_at: Duration::ZERO },
+            ServerAddress::Local { .. } => LinkState::Up,
         };
         let never = Duration::ZERO;
         Self {
             address,
             found_at: None,
-            given,
+            is_initial,
             link,
-            heard: never,
-            asked: None,
+            last_response_at: never,
+            awaited_since: None,
             busy_since: None,
             suspect_until: never,
-            redirects: Redirects::default(),
-            handshake: HANDSHAKE.0,
+            redirects: RedirectHistory::default(),
+            handshake: HANDSHAKE_TIMEOUTS.0,
             unreached: None,
             cluster: NodeCluster::Untold,
             is_since_0_3: false,
@@ -186,7 +189,7 @@ impl Server {
 
     /// Whether the server is connected, and has this client's cluster id or is too old to report one.
     fn is_up_for_us(&self) -> bool {
-        self.link == Link::Up && self.cluster != NodeCluster::NoId
+        self.link == LinkState::Up && self.cluster != NodeCluster::NoId
     }
 
     fn is_suspect(&self, now: Duration) -> bool {
@@ -196,16 +199,18 @@ impl Server {
     /// Whether the server is unreachable from this client. A redirect to it then goes to the next server in the list instead.
     fn leads_nowhere(&self, now: Duration, stagger: Duration) -> bool {
         match self.link {
-            Link::Up => false,
-            Link::Gone => true,
-            Link::Connecting { since } => since + stagger <= now,
-            Link::Down { .. } => self.unreached.as_ref().is_some_and(|(at, _)| now < *at + SUSPICION),
+            LinkState::Up => false,
+            LinkState::Gone => true,
+            LinkState::Connecting { since } => since + stagger <= now,
+            LinkState::Down { .. } => {
+                self.unreached.as_ref().is_some_and(|(at, _)| now < *at + SUSPECT_DURATION)
+            }
         }
     }
 
     /// Whether the server awaits a reconnect. A redirect to it then needs a pause, to avoid a busy loop.
     fn waits_to_retry(&self) -> bool {
-        matches!(self.link, Link::Down { retry_at } if retry_at > Duration::ZERO)
+        matches!(self.link, LinkState::Down { retry_at } if retry_at > Duration::ZERO)
     }
 }
 
@@ -214,7 +219,7 @@ impl Server {
 pub struct Servers {
     list: Vec<Server>,
     current: usize,
-    pace: Pace,
+    retry_timing: RetryTiming,
     /// When to look whether the current server is silent, and a search for its successor is due.
     search_at: Option<Duration>,
 }
@@ -223,7 +228,7 @@ impl Servers {
     /// The first address is tried first.
     pub fn new(addresses: Vec<ServerAddress>) -> Self {
         let list = addresses.into_iter().map(|address| Server::new(address, true)).collect();
-        Self { list, current: 0, pace: Pace::default(), search_at: None }
+        Self { list, current: 0, retry_timing: RetryTiming::default(), search_at: None }
     }
 
     /// The server that requests currently go to.
@@ -238,30 +243,30 @@ impl Servers {
 
     /// Whether the server is connected.
     pub fn is_up(&self, server: ServerId) -> bool {
-        self.list.get(server.0).is_some_and(|server| server.link == Link::Up)
+        self.list.get(server.0).is_some_and(|server| server.link == LinkState::Up)
     }
 
     /// Whether the current server has responded recently.
     pub fn current_answers(&self, now: Duration) -> bool {
-        let lately = |server: &Server| now < server.heard + SILENCE;
+        let lately = |server: &Server| now < server.last_response_at + SILENCE_TIMEOUT;
         self.current_is_up() && self.list.get(self.current).is_some_and(lately)
     }
 
     /// Whether any server is connected.
     pub fn any_is_up(&self) -> bool {
-        self.list.iter().any(|server| server.link == Link::Up)
+        self.list.iter().any(|server| server.link == LinkState::Up)
     }
 
     /// Whether no server will ever be connected again.
     pub fn all_gone(&self) -> bool {
-        self.list.iter().all(|server| server.link == Link::Gone)
+        self.list.iter().all(|server| server.link == LinkState::Gone)
     }
 
     /// The in-process node, if it is up and not suspect.
     pub fn local(&self, now: Duration) -> Option<ServerId> {
         let usable = |server: &Server| {
             matches!(server.address, ServerAddress::Local { .. })
-                && server.link == Link::Up
+                && server.link == LinkState::Up
                 && !server.is_suspect(now)
         };
         self.list.iter().position(usable).map(ServerId)
@@ -269,7 +274,10 @@ impl Servers {
 
     /// The first server in the list that is up and not suspect. The in-process node comes first, then the servers as listed.
     pub fn nearest(&self, now: Duration) -> Option<ServerId> {
-        self.list.iter().position(|server| server.link == Link::Up && !server.is_suspect(now)).map(ServerId)
+        self.list
+            .iter()
+            .position(|server| server.link == LinkState::Up && !server.is_suspect(now))
+            .map(ServerId)
     }
 
     /// The server's address; `None` for the in-process node.
@@ -289,10 +297,11 @@ impl Servers {
 
     /// Takes the full list of members. A disconnected server that is not in it is dropped, unless it is an initial server.
     pub fn learn(&mut self, members: &[Address]) {
-        for server in self.list.iter_mut().filter(|server| !server.given) {
-            if matches!(server.link, Link::Down { .. }) && !members.iter().any(|member| server.is_at(member))
+        for server in self.list.iter_mut().filter(|server| !server.is_initial) {
+            if matches!(server.link, LinkState::Down { .. })
+                && !members.iter().any(|member| server.is_at(member))
             {
-                server.link = Link::Gone;
+                server.link = LinkState::Gone;
             }
         }
         for member in members {
@@ -303,8 +312,8 @@ impl Servers {
     /// Records a response from the server.
     pub fn heard(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
-            found.heard = now;
-            found.asked = None;
+            found.last_response_at = now;
+            found.awaited_since = None;
             found.busy_since = None;
             found.suspect_until = Duration::ZERO;
         }
@@ -315,7 +324,7 @@ impl Servers {
     pub fn heard_busy(&mut self, now: Duration, server: ServerId) {
         let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
         self.heard(now, server);
-        if since + ATTEMPT <= now {
+        if since + ATTEMPT_TIMEOUT <= now {
             sometimes!("a clerk left a server that stayed busy");
             self.leave(now, server);
         } else if let Some(found) = self.list.get_mut(server.0) {
@@ -326,7 +335,7 @@ impl Servers {
     /// Records that a request was sent to the server.
     pub fn asked(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
-            found.asked.get_or_insert(now);
+            found.awaited_since.get_or_insert(now);
         }
         self.expect_response(now);
     }
@@ -335,10 +344,10 @@ impl Servers {
     /// silent long enough to be suspect, so the silence is measured across calls.
     pub fn gave_up(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
-        if found.asked.is_some_and(|asked| asked + SILENCE <= now) {
+        if found.awaited_since.is_some_and(|awaited_since| awaited_since + SILENCE_TIMEOUT <= now) {
             sometimes!("a clerk left a server that was silent to all its calls");
-            found.suspect_until = now + SUSPICION;
-            found.asked = None;
+            found.suspect_until = now + SUSPECT_DURATION;
+            found.awaited_since = None;
             self.leave(now, server);
         }
     }
@@ -347,13 +356,13 @@ impl Servers {
     /// and a silent one becomes suspect. `None`: resend the request to another server.
     pub fn patience(&mut self, now: Duration, server: ServerId, at: Duration) -> Option<Duration> {
         let found = self.list.get_mut(server.0)?;
-        let silent_at = found.heard.max(at) + SILENCE;
+        let silent_at = found.last_response_at.max(at) + SILENCE_TIMEOUT;
         if silent_at <= now {
             sometimes!("a clerk left a silent server");
-            found.suspect_until = now + SUSPICION;
+            found.suspect_until = now + SUSPECT_DURATION;
             return None;
         }
-        (now < at + ATTEMPT).then(|| silent_at.min(at + ATTEMPT))
+        (now < at + ATTEMPT_TIMEOUT).then(|| silent_at.min(at + ATTEMPT_TIMEOUT))
     }
 
     /// If `server` is the current server, switches to the next one, preferably to one that is not suspect.
@@ -371,7 +380,7 @@ impl Servers {
         let count = self.list.len();
         let mut others = (0..count).map(|step| (self.current + step) % count);
         let is_another = |at: &usize| {
-            let usable = |server: &Server| server.link == Link::Up && !server.is_suspect(now);
+            let usable = |server: &Server| server.link == LinkState::Up && !server.is_suspect(now);
             !than.contains(&ServerId(*at)) && self.list.get(*at).is_some_and(usable)
         };
         let found = others.find(is_another);
@@ -394,18 +403,18 @@ impl Servers {
             && at != from.0
             && let Some(found) = self.list.get_mut(at)
             && !found.is_suspect(now)
-            && !found.leads_nowhere(now, self.pace.stagger)
+            && !found.leads_nowhere(now, self.retry_timing.stagger)
             && found.redirects.ignored_until <= now
         {
             (self.current, found.redirects.named) = (at, Some(id));
-            return found.waits_to_retry().then_some(self.pace.no_leader_pause);
+            return found.waits_to_retry().then_some(self.retry_timing.no_leader_pause);
         }
         self.leave(now, from);
-        Some(self.pace.no_leader_pause)
+        Some(self.retry_timing.no_leader_pause)
     }
 
     pub(in crate::clerk) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
-        let is_forgotten = |server: &Server| !server.given && server.link == Link::Gone;
+        let is_forgotten = |server: &Server| !server.is_initial && server.link == LinkState::Gone;
         let known = self.list.iter().position(|server| server.is_at(address) && !is_forgotten(server));
         known.or_else(|| {
             let new = Server::new(ServerAddress::Remote(address.clone()), false);

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::calls::{Call, What};
-use super::{BUSY_PAUSES, CallId, Ending, Machine, Output, ServerId};
+use super::calls::{Call, CallKind};
+use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, Output, ServerId};
 use crate::kv::SessionId;
 use crate::wire::client::{Answer, Ask, Refusal, Request};
 
 /// A request to open a session, in flight.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Opening {
+pub(super) struct SessionOpening {
     pub(super) request: u64,
     pub(super) server: ServerId,
     pub(super) at: Duration,
     check: Duration,
 }
 
-impl Machine {
+impl ClientMachine {
     /// Opens a session if blocked writes need one, with one request at a time.
     pub(super) fn open_session(&mut self) {
         let wanted = self.calls.first_blocked().is_some() && !self.numbers.is_open();
@@ -24,7 +24,8 @@ impl Machine {
             return;
         }
         let (request, server) = (self.draw_request(), self.servers.current());
-        self.opening = Some(Opening { request, server, at: self.now, check: self.first_check(self.now) });
+        self.opening =
+            Some(SessionOpening { request, server, at: self.now, check: self.first_check(self.now) });
         self.servers.expect_response(self.now);
         self.outputs.push(Output::Send(server, Request { id: request, body: Ask::Open }));
     }
@@ -62,7 +63,7 @@ impl Machine {
     pub(super) fn opening_unsent(&mut self, request: u64) {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
-            self.open_not_before = self.now + BUSY_PAUSES.0;
+            self.open_not_before = self.now + BUSY_BACKOFF.0;
         }
     }
 
@@ -71,7 +72,7 @@ impl Machine {
             Ok(Answer::Opened { session }) => self.begin_session(session),
             Ok(_) => self.servers.leave(self.now, server),
             Err(Refusal::NoSpace) => {
-                self.open_not_before = self.now + BUSY_PAUSES.1;
+                self.open_not_before = self.now + BUSY_BACKOFF.1;
                 self.refuse_blocked(&Refusal::NoSpace);
             }
             Err(refusal @ (Refusal::SessionTableFull | Refusal::Stopping)) if self.is_private => {
@@ -79,16 +80,16 @@ impl Machine {
             }
             Err(refusal) => {
                 let pause = self.redirect(server, &refusal).unwrap_or(Duration::ZERO);
-                let pause = if refusal == Refusal::SessionTableFull { BUSY_PAUSES.1 } else { pause };
+                let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF.1 } else { pause };
                 self.open_not_before = self.now + pause;
-                self.unopened = Some(refusal);
+                self.open_refusal = Some(refusal);
             }
         }
     }
 
     fn begin_session(&mut self, session: SessionId) {
         self.numbers.open(session);
-        self.unopened = None;
+        self.open_refusal = None;
     }
 
     /// The first session to arrive is used. A surplus one is closed on a best-effort basis, as it would expire anyway.
@@ -105,15 +106,15 @@ impl Machine {
     /// Fails the writes that were never sent, where waiting would not get them a session.
     fn refuse_blocked(&mut self, refusal: &Refusal) {
         while let Some(id) = self.calls.first_blocked() {
-            self.finish(id, Ending::NotDone(refusal.clone()));
+            self.finish(id, CallOutcome::NotDone(refusal.clone()));
         }
     }
 
     pub(super) fn closed(&mut self, id: CallId) {
-        if let Some(Call { what: What::Close(Some(session)), .. }) = self.calls.get(id) {
+        if let Some(Call { what: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
             self.numbers.ended(*session);
         }
-        self.finish(id, Ending::Done(Answer::Closed));
+        self.finish(id, CallOutcome::Done(Answer::Closed));
     }
 
     /// The request that closes the session of a dropped client, if a session is open and the current server is connected.

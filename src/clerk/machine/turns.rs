@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
-use super::calls::{Call, Change, What};
-use super::{CallId, Machine, ServerId};
+use super::calls::{Call, CallKind, WritePayload};
+use super::{CallId, ClientMachine, ServerId};
 use crate::kv::Transaction;
 use crate::wire::client::{Ask, Query};
 use crate::wire::turn::{Ticket, TurnRequest};
 
-impl Machine {
+impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
     pub fn read_at_leader(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
         self.ask(now, deadline, Ask::ReadAtLeader { at_least: self.seen, query })
@@ -23,17 +23,20 @@ impl Machine {
         transaction: Transaction,
         turn: Option<Ticket>,
     ) -> CallId {
-        let mut call =
-            Call::new(What::Write { number: None, change: Change::Transaction(transaction) }, deadline)
-                .urgent();
+        let mut call = Call::new(
+            CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
+            deadline,
+        )
+        .urgent();
         call.turn = turn;
         self.insert(now, call)
     }
 
     /// A refused write gives up a number that holds up later writes, if no attempt with that number can still be executed.
     pub(super) fn give_up_outrun_number(&mut self, id: CallId) {
-        if let Some(Call { what: What::Write { number, .. }, doubtful: false, void: None, attempts, .. }) =
-            self.calls.get_mut(id)
+        if let Some(Call {
+            what: CallKind::Write { number, .. }, doubtful: false, void: None, attempts, ..
+        }) = self.calls.get_mut(id)
             && attempts.is_empty()
             && let Some(outrun) = number.take_if(|number| self.numbers.is_outrun(*number))
         {

@@ -9,8 +9,8 @@
 
 use smallvec::SmallVec;
 
-use super::calls::{Call, Change, State, What};
-use super::{BUSY_PAUSES, CallId, Ending, Machine, ServerId};
+use super::calls::{Call, CallKind, CallState, WritePayload};
+use super::{BUSY_BACKOFF, CallId, CallOutcome, ClientMachine, ServerId};
 use crate::kv::{Transacted, Transaction};
 use crate::wire::client::{Answer, Ask, Refusal};
 
@@ -27,7 +27,7 @@ pub(super) struct Void {
     was_rejected: bool,
 }
 
-impl Change {
+impl WritePayload {
     /// `None`: the write has no effect even if it is executed.
     pub(super) fn void(&self) -> Option<Transaction> {
         match self {
@@ -66,20 +66,20 @@ impl Call {
 
     /// The write's refusal, if `answer` may be a void's. A reply from a snapshot matches any transaction with its number, so an
     /// attempt of the write may get it too. If the write's own first condition was unmet instead, it had no effect either.
-    pub(super) fn voided_by(&self, answer: &Answer) -> Option<Ending> {
+    pub(super) fn voided_by(&self, answer: &Answer) -> Option<CallOutcome> {
         let is_unmet =
             matches!(answer, Answer::Transacted { result: Ok(Transacted::Unmet { condition: 0, .. }), .. });
         let void = self.void.as_ref().filter(|void| is_unmet && !void.attempts.is_empty())?;
-        Some(Ending::NotDone(void.refusal.clone()))
+        Some(CallOutcome::NotDone(void.refusal.clone()))
     }
 
     /// The write's refusal, if a void is no longer needed: every attempt of the write itself has been refused.
-    pub(super) fn refused_throughout(&self) -> Option<Ending> {
-        self.void.as_ref().filter(|_| !self.doubtful).map(|void| Ending::NotDone(void.refusal.clone()))
+    pub(super) fn refused_throughout(&self) -> Option<CallOutcome> {
+        self.void.as_ref().filter(|_| !self.doubtful).map(|void| CallOutcome::NotDone(void.refusal.clone()))
     }
 }
 
-impl Machine {
+impl ClientMachine {
     /// An attempt of a doubtful write, or its void, has met a refusal that waiting does not lift.
     pub(super) fn refused_in_doubt(
         &mut self,
@@ -91,8 +91,8 @@ impl Machine {
         let Some(call) = self.calls.get_mut(id) else { return };
         match (&mut call.void, &call.what) {
             (Some(void), _) => void.is_next = !was_void,
-            (None, What::Write { change, .. }) if change.void().is_none() => {
-                return self.finish(id, Ending::NotDone(refusal));
+            (None, CallKind::Write { change, .. }) if change.void().is_none() => {
+                return self.finish(id, CallOutcome::NotDone(refusal));
             }
             // Earlier releases have no quota, and accept nothing on a full disk.
             (None, _) if !self.servers.is_since_0_3(server) => {}
@@ -100,10 +100,10 @@ impl Machine {
                 sometimes!("a void was sent for a doubtful write");
                 let attempts = SmallVec::new();
                 call.void = Some(Box::new(Void { refusal, attempts, is_next: true, was_rejected: false }));
-                return self.calls.set_state(id, State::Ready);
+                return self.calls.set_state(id, CallState::Ready);
             }
         }
-        self.pause(id, BUSY_PAUSES.1);
+        self.pause(id, BUSY_BACKOFF.1);
     }
 
     /// A server reports that the session is gone, as it also does for a number that another request has taken. Returns whether
@@ -114,7 +114,7 @@ impl Machine {
             return false;
         }
         (void.is_next, void.was_rejected) = (!was_void, was_void);
-        self.calls.set_state(id, State::Ready);
+        self.calls.set_state(id, CallState::Ready);
         true
     }
 }

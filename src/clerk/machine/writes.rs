@@ -1,28 +1,28 @@
 //! Writes: each keeps one sequence number over all attempts, and the session's window limits how many are in flight.
 
-use super::calls::{Call, Change, State, What};
-use super::{CallId, Ending, Machine};
+use super::calls::{Call, CallKind, CallState, WritePayload};
+use super::{CallId, CallOutcome, ClientMachine};
 use crate::clerk::error::Limit;
 use crate::kv::{RequestId, Transact, Write};
 use crate::wire::client::{Ask, Refusal};
 
-impl Machine {
+impl ClientMachine {
     /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
     pub(super) fn numbered_write(&mut self, id: CallId) -> Option<Ask> {
         let call = self.calls.get_mut(id)?;
         let sends_void = call.void.as_ref().is_some_and(|void| void.is_next)
             && self.servers.is_since_0_3(self.servers.current());
-        let What::Write { number, change } = &mut call.what else { return None };
+        let CallKind::Write { number, change } = &mut call.what else { return None };
         let Some(drawn) = number.or_else(|| self.numbers.draw(id)) else {
-            self.calls.set_state(id, State::Blocked);
+            self.calls.set_state(id, CallState::Blocked);
             return None;
         };
         *number = Some(drawn);
         let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
         let void = if sends_void { change.void() } else { None };
-        Some(match void.map_or_else(|| change.clone(), Change::Transaction) {
-            Change::Command(command) => Ask::Write(Write { id, command }),
-            Change::Transaction(transaction) => Ask::Transact(Transact { id, transaction }),
+        Some(match void.map_or_else(|| change.clone(), WritePayload::Transaction) {
+            WritePayload::Command(command) => Ask::Write(Write { id, command }),
+            WritePayload::Transaction(transaction) => Ask::Transact(Transact { id, transaction }),
         })
     }
 
@@ -30,7 +30,7 @@ impl Machine {
     pub(super) fn unblock(&mut self) {
         for _ in 0..self.numbers.room() {
             let Some(id) = self.calls.first_blocked() else { return };
-            self.calls.set_state(id, State::Ready);
+            self.calls.set_state(id, CallState::Ready);
         }
     }
 
@@ -51,21 +51,22 @@ impl Machine {
     pub(super) fn session_expired(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         match &mut call.what {
-            What::Write { number, .. } => {
+            CallKind::Write { number, .. } => {
                 if let Some(number) = number.take() {
                     self.numbers.ended(number.session);
                 }
                 if call.doubtful {
-                    self.finish(id, Ending::Expired);
+                    self.finish(id, CallOutcome::Expired);
                 } else {
-                    call.setback = None;
-                    self.calls.set_state(id, State::Ready);
+                    call.fallback = None;
+                    self.calls.set_state(id, CallState::Ready);
                 }
             }
-            What::Close(_) => self.closed(id),
-            What::Read { .. } | What::ReadAt { .. } | What::Stale { .. } | What::NodeInfo(_) => {
-                self.finish(id, Ending::NotDone(Refusal::SessionExpired))
-            }
+            CallKind::Close(_) => self.closed(id),
+            CallKind::Read { .. }
+            | CallKind::ReadAt { .. }
+            | CallKind::Stale { .. }
+            | CallKind::NodeInfo(_) => self.finish(id, CallOutcome::NotDone(Refusal::SessionExpired)),
         }
     }
 }

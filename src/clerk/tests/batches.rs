@@ -14,8 +14,8 @@ use crate::wire::client::NodeCluster;
 use crate::wire::cluster::ClusterUuid;
 
 /// Two state machines that get the same inputs. Only the first batches.
-struct Twins {
-    machines: [Machine; 2],
+struct ClientPair {
+    machines: [ClientMachine; 2],
     seed: u64,
     random: SplitMix64,
     now: Duration,
@@ -33,12 +33,12 @@ struct Twins {
 }
 
 /// The last of three servers knows no batches.
-const OLD: ServerId = ServerId(2);
+const SERVER_WITHOUT_BATCHES: ServerId = ServerId(2);
 /// The one before it knows only batches of commands.
-const OF_0_3: ServerId = ServerId(1);
+const SERVER_OF_0_3: ServerId = ServerId(1);
 
 /// Begins a call. The first kinds cannot join a batch.
-fn begin(machine: &mut Machine, now: Duration, kind: usize) -> CallId {
+fn begin(machine: &mut ClientMachine, now: Duration, kind: usize) -> CallId {
     match kind {
         0 => machine.read(now, now + ms(1_000), Query::Len, Reads::Newest),
         1 => machine.write(now, now + ms(100), put("hurried")),
@@ -51,9 +51,9 @@ fn begin(machine: &mut Machine, now: Duration, kind: usize) -> CallId {
     }
 }
 
-impl Twins {
+impl ClientPair {
     fn new(seed: u64) -> Self {
-        let mut machines = [(); 2].map(|()| Machine::new(vec![remote(1), remote(2), remote(3)], 300));
+        let mut machines = [(); 2].map(|()| ClientMachine::new(vec![remote(1), remote(2), remote(3)], 300));
         machines[0].use_batches(true);
         let (calls, unanswered, connecting, burst) = Default::default();
         Self {
@@ -76,7 +76,7 @@ impl Twins {
     }
 
     /// Gives both the input, and compares their outputs.
-    fn each(&mut self, input: impl Fn(&mut Machine, Duration)) {
+    fn each(&mut self, input: impl Fn(&mut ClientMachine, Duration)) {
         let (burst, now) = (std::mem::take(&mut self.burst), self.now);
         let [first, second] = self.machines.each_mut().map(|machine| {
             let calls: Vec<_> = burst.iter().map(|kind| begin(machine, now, *kind)).collect();
@@ -88,9 +88,9 @@ impl Twins {
                     outputs.push(output);
                     continue;
                 };
-                assert_ne!(server, OLD, "seed {}", self.seed);
+                assert_ne!(server, SERVER_WITHOUT_BATCHES, "seed {}", self.seed);
                 self.batched += batch.count();
-                assert!(server != OF_0_3 || batch.transactions() == 0, "seed {}", self.seed);
+                assert!(server != SERVER_OF_0_3 || batch.transactions() == 0, "seed {}", self.seed);
                 self.transactions += batch.transactions();
                 let singles = Request { id, body: Ask::WriteBatch(batch) }.singles();
                 outputs.extend(singles.into_iter().map(|single| Output::Send(server, single)));
@@ -103,7 +103,7 @@ impl Twins {
             match output {
                 Output::Send(server, request) => self.unanswered.push((server, request)),
                 Output::Connect(server) => self.connecting.push(server),
-                Output::Finish(_, Ending::Unknown) | Output::Disconnect(_) => {}
+                Output::Finish(_, CallOutcome::Unknown) | Output::Disconnect(_) => {}
                 Output::Finish(call, _) => self.calls.retain(|other| *other != call),
             }
         }
@@ -157,7 +157,8 @@ impl Twins {
 
     fn identify(&mut self, server: ServerId) {
         let id: ClusterUuid = format!("{:032x}", 1 + self.era).parse().unwrap();
-        let cluster = if server == OLD { NodeCluster::Untold } else { NodeCluster::Id(id) };
+        let cluster =
+            if server == SERVER_WITHOUT_BATCHES { NodeCluster::Untold } else { NodeCluster::Id(id) };
         let info = ServerInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
         self.each(|machine, now| machine.identify(now, server, info));
     }
@@ -179,7 +180,7 @@ impl Twins {
             17..20 => self.each(|machine, now| machine.resume(now, call, now + ms(1_000))),
             20..22 => {
                 let Some((_, request)) = self.unanswered.pop() else { return };
-                self.each(|machine, now| machine.unsent(now, request.id, Unsent::NoRoom));
+                self.each(|machine, now| machine.unsent(now, request.id, UnsentReason::NoRoom));
             }
             22 => {
                 self.unanswered.retain(|(to, _)| *to != server);
@@ -192,7 +193,7 @@ impl Twins {
             24..32 => {
                 let leap = [1, 1, 20, 300][self.below(4)];
                 self.now += ms(leap);
-                self.each(Machine::tick);
+                self.each(ClientMachine::tick);
             }
             _ => self.answer(),
         }
@@ -202,7 +203,7 @@ impl Twins {
 #[test]
 fn batches_change_no_request_no_outcome_and_no_timer() {
     let batched = (0..300).map(|seed| {
-        let mut twins = Twins::new(seed);
+        let mut twins = ClientPair::new(seed);
         (0..150).for_each(|_| twins.step());
         (twins.batched, twins.transactions)
     });
@@ -233,13 +234,13 @@ fn a_write_without_concurrent_ones_leaves_at_once() {
 
 /// An in-process node that opens a session and answers nothing else. It reports how many writes each request has, after waiting
 /// for `gate`.
-struct Recorder {
+struct BatchSizeRecorder {
     events: LinkEvents,
     gate: Arc<Mutex<()>>,
     sizes: mpsc::UnboundedSender<usize>,
 }
 
-impl LocalServer for Recorder {
+impl LocalServer for BatchSizeRecorder {
     fn info(&self) -> ServerInfo {
         ServerInfo {
             era: Some(0),
@@ -248,7 +249,7 @@ impl LocalServer for Recorder {
         }
     }
 
-    fn send(&self, request: Request) -> Handed {
+    fn send(&self, request: Request) -> SendOutcome {
         match request.body {
             Ask::Open => {
                 let body = Ok(Answer::Opened { session: SessionId(7) });
@@ -261,16 +262,16 @@ impl LocalServer for Recorder {
             }
             _ => _ = self.sizes.send(1),
         }
-        Handed::Sent
+        SendOutcome::Sent
     }
 }
 
-/// A client of a [`Recorder`] with one write in flight. A size of 0 announces a batch that waits at the gate.
+/// A client of a [`BatchSizeRecorder`] with one write in flight. A size of 0 announces a batch that waits at the gate.
 fn recorded(gate: &Arc<Mutex<()>>) -> (Clerk, mpsc::UnboundedReceiver<usize>) {
     let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
     let (clerk, (sizes, mut received)) =
         (Clerk::new(vec![local()], Connector::new(endpoint)), mpsc::unbounded_channel());
-    clerk.attach(|events| Arc::new(Recorder { events, gate: gate.clone(), sizes }));
+    clerk.attach(|events| Arc::new(BatchSizeRecorder { events, gate: gate.clone(), sizes }));
     drop(clerk.begin_put(b"k", b"first"));
     assert_eq!(received.try_recv(), Ok(1));
     (clerk, received)

@@ -8,8 +8,9 @@ use crate::wire::cluster::ClusterUuid;
 use crate::wire::members::{MemberStatus, Members};
 
 const C: ServerId = ServerId(2);
-const EMPTY: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: false };
-const RELEASED: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::Untold, is_since_0_4: false };
+const EMPTY_SERVER: ServerInfo = ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: false };
+const SERVER_OF_0_2: ServerInfo =
+    ServerInfo { era: Some(0), cluster: NodeCluster::Untold, is_since_0_4: false };
 
 fn id(byte: u8) -> ClusterUuid {
     ClusterUuid::from_bytes([byte; 16])
@@ -20,19 +21,19 @@ fn of(byte: u8, era: u32) -> ServerInfo {
 }
 
 /// Three servers; the first is connected, belongs to cluster 1, and has opened session 7.
-fn with_cluster_1() -> Machine {
+fn with_cluster_1() -> ClientMachine {
     let mut machine = connected();
     machine.identify(ms(4), A, of(1, 0));
     machine
 }
 
 /// Whether the server's connection is kept.
-fn accepts(machine: &mut Machine, at: u64, server: ServerId, info: ServerInfo) -> bool {
+fn accepts(machine: &mut ClientMachine, at: u64, server: ServerId, info: ServerInfo) -> bool {
     machine.identify(ms(at), server, info);
     !machine.outputs().contains(&Output::Disconnect(server))
 }
 
-fn read(machine: &mut Machine, at: u64, reads: Reads) -> CallId {
+fn read(machine: &mut ClientMachine, at: u64, reads: Reads) -> CallId {
     machine.read(ms(at), ms(at + 1_000), Query::Len, reads)
 }
 
@@ -44,12 +45,16 @@ fn a_client_stays_while_any_server_of_its_cluster_may_answer() {
     machine.link_down(ms(20), A);
     machine.identify(ms(200), B, of(2, 0));
     assert_eq!(machine.outputs(), [Output::Disconnect(B), Output::Connect(A), Output::Connect(C)]);
-    machine.connect_failed(ms(300), A, Unreached { why: "full".into(), cause: Cause::Refusal });
+    machine.connect_failed(
+        ms(300),
+        A,
+        ConnectFailure { why: "full".into(), cause: ConnectFailureKind::Refusal },
+    );
     assert!(!accepts(&mut machine, 310, B, of(2, 0)), "A refuses, and so it answers");
     machine.connect_failed(ms(6_000), A, "silent".into());
     assert!(!accepts(&mut machine, 6_010, B, of(2, 0)), "C was tried too long ago");
     assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(id(1)), 0));
-    assert!(accepts(&mut machine, 6_020, C, EMPTY));
+    assert!(accepts(&mut machine, 6_020, C, EMPTY_SERVER));
     assert!(accepts(&mut machine, 6_200, B, of(2, 0)));
     assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(id(2)), 1));
     assert!(!accepts(&mut machine, 6_300, A, of(1, 0)), "the old cluster is the foreign one now");
@@ -60,7 +65,7 @@ fn a_released_server_counts_as_ours_until_it_follows_another_cluster() {
     let mut machine = with_cluster_1();
     machine.link_down(ms(5), A);
     machine.connect_failed(ms(6), A, "silent".into());
-    assert!(accepts(&mut machine, 7, C, RELEASED));
+    assert!(accepts(&mut machine, 7, C, SERVER_OF_0_2));
     assert!(!accepts(&mut machine, 8, B, of(2, 0)));
     read(&mut machine, 9, Reads::Newest);
     let (asked, leader) = (sent(&mut machine, C), Some((NodeId(2), address(2))));
@@ -75,21 +80,21 @@ fn a_later_era_wins_at_once_and_an_earlier_one_never() {
     assert_eq!(machine.outputs(), [Output::Disconnect(A)]);
     machine.link_down(ms(20), B);
     [B, C].into_iter().for_each(|server| machine.connect_failed(ms(30), server, "silent".into()));
-    for info in [of(1, 0), RELEASED, EMPTY] {
+    for info in [of(1, 0), SERVER_OF_0_2, EMPTY_SERVER] {
         assert!(!accepts(&mut machine, 200, A, info));
     }
 }
 
 #[test]
 fn an_era_that_came_with_the_members_counts_as_met() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
-    machine.identify(ms(0), A, RELEASED);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
+    machine.identify(ms(0), A, SERVER_OF_0_2);
     let call = machine.ask(ms(0), ms(1_000), Ask::Members);
     let (asked, members) = (sent(&mut machine, A), vec![MemberStatus::default()]);
     let restored = Answer::Members(Box::new(Members { era: 1, members, ..Members::default() }));
     respond(&mut machine, 1, A, asked.id, Ok(restored.clone()));
-    assert_eq!(ended(&mut machine, call), Ending::Done(restored));
-    assert!(!accepts(&mut machine, 2, B, RELEASED));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(restored));
+    assert!(!accepts(&mut machine, 2, B, SERVER_OF_0_2));
 }
 
 #[test]
@@ -101,11 +106,11 @@ fn calls_sent_to_the_old_cluster_fail_once_and_new_ones_go_on() {
     machine.outputs();
     machine.identify(ms(10), B, of(2, 1));
     let (write, read) =
-        (Output::Finish(write, Ending::Expired), Output::Finish(read, Ending::ClusterChanged));
+        (Output::Finish(write, CallOutcome::Expired), Output::Finish(read, CallOutcome::ClusterChanged));
     assert_eq!(machine.outputs(), [Output::Disconnect(A), write, read]);
     assert_eq!((machine.session(), machine.seen()), (None, Index(0)));
     machine.resume(ms(11), parked, ms(1_000));
-    assert_eq!(ended(&mut machine, parked), Ending::Expired);
+    assert_eq!(ended(&mut machine, parked), CallOutcome::Expired);
     respond(&mut machine, 12, A, 99, Ok(Answer::Opened { session: SessionId(8) }));
     machine.write(ms(13), ms(1_000), put("y"));
     assert_eq!(sent(&mut machine, B).body, Ask::Open, "a late session of the old cluster is not taken");
@@ -124,8 +129,8 @@ fn an_unsent_call_goes_on_unless_it_depends_on_the_old_cluster() {
     machine.identify(ms(10), B, of(2, 1));
     let mut outputs = machine.outputs();
     assert!(matches!(outputs.pop(), Some(Output::Send(B, Request { body: Ask::Open, .. }))), "{plain:?}");
-    let changed = |call| Output::Finish(call, Ending::ClusterChanged);
-    let closed = Output::Finish(close, Ending::Done(Answer::Closed));
+    let changed = |call| Output::Finish(call, CallOutcome::ClusterChanged);
+    let closed = Output::Finish(close, CallOutcome::Done(Answer::Closed));
     assert_eq!(outputs, [changed(bound), changed(conditional), closed]);
 }
 
@@ -133,7 +138,7 @@ fn an_unsent_call_goes_on_unless_it_depends_on_the_old_cluster() {
 fn a_server_without_an_id_gets_confirmed_reads_and_is_judged_when_it_has_one() {
     let mut machine = with_cluster_1();
     machine.link_down(ms(5), A);
-    assert!(accepts(&mut machine, 6, B, EMPTY));
+    assert!(accepts(&mut machine, 6, B, EMPTY_SERVER));
     read(&mut machine, 7, Reads::Any);
     let asked = sent(&mut machine, B);
     assert_eq!(asked.body, Ask::Read(Query::Len));
@@ -145,31 +150,31 @@ fn a_server_without_an_id_gets_confirmed_reads_and_is_judged_when_it_has_one() {
 #[test]
 fn the_first_id_is_no_change() {
     let mut machine = connected();
-    assert!(accepts(&mut machine, 5, A, EMPTY) && accepts(&mut machine, 6, A, of(1, 0)));
+    assert!(accepts(&mut machine, 5, A, EMPTY_SERVER) && accepts(&mut machine, 6, A, of(1, 0)));
     assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(id(1)), 0));
     assert!(machine.session().is_some());
 }
 
 #[test]
 fn a_pinned_client_sends_nothing_before_it_has_seen_its_id() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     machine.pin(id(1));
     let call = machine.write(ms(0), ms(5_000), put("x"));
     machine.outputs();
-    for info in [EMPTY, RELEASED] {
+    for info in [EMPTY_SERVER, SERVER_OF_0_2] {
         machine.identify(ms(1), A, info);
         assert_eq!(machine.outputs(), [Output::Disconnect(A)]);
     }
     machine.identify(ms(2), A, of(2, 1));
-    let Ending::Unreached(why) = ended(&mut machine, call) else { panic!("not at once") };
+    let CallOutcome::Unreached(why) = ended(&mut machine, call) else { panic!("not at once") };
     assert!(why.contains(&id(1).to_string()) && why.contains(&id(2).to_string()), "{why}");
     assert!(accepts(&mut machine, 200, A, of(1, 0)));
 }
 
 #[test]
 fn a_nodes_own_client_reaches_anybody_while_its_node_is_empty_and_then_only_its_cluster() {
-    let mut machine = Machine::new(vec![local(), remote(2), remote(3)], 4);
-    machine.identify(ms(0), A, ServerInfo { era: None, ..EMPTY });
+    let mut machine = ClientMachine::new(vec![local(), remote(2), remote(3)], 4);
+    machine.identify(ms(0), A, ServerInfo { era: None, ..EMPTY_SERVER });
     assert!(accepts(&mut machine, 1, B, of(1, 0)) && accepts(&mut machine, 2, C, of(2, 0)));
     machine.identify(ms(3), A, of(1, 0));
     assert_eq!((machine.outputs(), machine.cluster_id()), (vec![Output::Disconnect(C)], Some(id(1))));
@@ -181,11 +186,11 @@ fn a_nodes_own_client_reaches_anybody_while_its_node_is_empty_and_then_only_its_
 fn an_old_server_that_follows_another_cluster_still_gets_no_new_request() {
     let mut machine = connected();
     machine.use_batches(true);
-    machine.identify(ms(4), A, RELEASED);
+    machine.identify(ms(4), A, SERVER_OF_0_2);
     machine.connect_failed(
         ms(5),
         B,
-        Unreached { why: "an earlier epoch".into(), cause: Cause::OtherCluster },
+        ConnectFailure { why: "an earlier epoch".into(), cause: ConnectFailureKind::OtherCluster },
     );
     machine.write(ms(6), ms(5_000), put("x"));
     let request = sent(&mut machine, A);

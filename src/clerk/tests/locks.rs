@@ -11,23 +11,23 @@ use crate::wire::members::NodeInfo;
 const DAY: Duration = Duration::from_secs(86_400);
 
 #[derive(Default)]
-struct Seen {
+struct RequestLog {
     requests: Mutex<Vec<&'static str>>,
     /// Every lock has a holder.
     is_taken: AtomicBool,
 }
 
-impl Seen {
+impl RequestLog {
     fn take(&self) -> String {
         std::mem::take(&mut *self.requests.lock().unwrap()).join(" ")
     }
 }
 
 /// An in-process node that responds at once, so that no request is sent twice. It refuses to show a wait queue.
-struct Counter(LinkEvents, Arc<Seen>);
+struct LockNode(LinkEvents, Arc<RequestLog>);
 
-impl LocalServer for Counter {
-    fn send(&self, Request { id, body }: Request) -> Handed {
+impl LocalServer for LockNode {
+    fn send(&self, Request { id, body }: Request) -> SendOutcome {
         let index = Index(id);
         let transacted = |result| Answer::Transacted { index, result: Ok(result) };
         let done = transacted(Transacted::Done { version: id, number: 0 });
@@ -47,23 +47,23 @@ impl LocalServer for Counter {
             Ask::Read(Query::Scan(_)) => {
                 self.1.requests.lock().unwrap().push("scan");
                 self.0.responses([Response { id, body: Err(Refusal::NotAllowed) }]);
-                return Handed::Sent;
+                return SendOutcome::Sent;
             }
             Ask::NodeInfo => {
                 let limits = Some(Limits::default());
                 ("limits", Answer::NodeInfo(Box::new(NodeInfo { limits, ..NodeInfo::default() })))
             }
-            _ => return Handed::Sent,
+            _ => return SendOutcome::Sent,
         };
         self.1.requests.lock().unwrap().push(name);
         self.0.responses([Response { id, body: Ok(answer) }]);
-        Handed::Sent
+        SendOutcome::Sent
     }
 }
 
-fn counted() -> (Clerk, Arc<Seen>) {
-    let (clerk, seen) = (Clerk::new(vec![local()], Connector::offline()), Arc::new(Seen::default()));
-    clerk.attach(|events| Arc::new(Counter(events, seen.clone())));
+fn counted() -> (Clerk, Arc<RequestLog>) {
+    let (clerk, seen) = (Clerk::new(vec![local()], Connector::offline()), Arc::new(RequestLog::default()));
+    clerk.attach(|events| Arc::new(LockNode(events, seen.clone())));
     (clerk.with_deadline(ms(60_000)), seen)
 }
 

@@ -19,8 +19,8 @@ fn members(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
 }
 
 /// A machine that keeps up, connected to A at its start.
-fn keeping_up(servers: Vec<ServerAddress>) -> Machine {
-    let mut machine = Machine::new(servers, 4);
+fn keeping_up(servers: Vec<ServerAddress>) -> ClientMachine {
+    let mut machine = ClientMachine::new(servers, 4);
     machine.keep_up();
     machine.link_up(ms(0), A);
     machine.outputs();
@@ -29,7 +29,7 @@ fn keeping_up(servers: Vec<ServerAddress>) -> Machine {
 
 /// It asks who the members are, and is told.
 #[track_caller]
-fn learn(machine: &mut Machine, at: u64, from: ServerId, answer: Result<Answer, Refusal>) {
+fn learn(machine: &mut ClientMachine, at: u64, from: ServerId, answer: Result<Answer, Refusal>) {
     machine.tick(ms(at));
     let question = sent(machine, from);
     assert_eq!(question.body, Ask::Members);
@@ -54,7 +54,7 @@ fn who_has_left_is_forgotten_and_whom_it_was_made_with_is_not() {
     let mut machine = keeping_up(vec![remote(1)]);
     learn(&mut machine, 1_000, A, members(7, &[1, 2, 3]));
     learn(&mut machine, 6_000, A, members(8, &[3, 4]));
-    let at = |machine: &Machine, server| machine.address(server).cloned();
+    let at = |machine: &ClientMachine, server| machine.address(server).cloned();
     assert_eq!(
         [A, B, C].map(|server| at(&machine, server)),
         [1, 4, 3].map(|port| Some(address(port).into()))
@@ -100,21 +100,21 @@ fn whoever_asks_an_older_server_about_members_hears_so_at_once() {
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert!(matches!(
         machine.outputs().as_slice(),
-        [Output::Finish(_, Ending::NotDone(Refusal::AdminRequest(_)))]
+        [Output::Finish(_, CallOutcome::NotDone(Refusal::AdminRequest(_)))]
     ));
 }
 
 /// A node of this process that grants each wish, and has lost its majority by the next question.
-struct LastWish(LinkEvents);
+struct GrantsThenLosesQuorum(LinkEvents);
 
-impl LocalServer for LastWish {
-    fn send(&self, Request { id, body }: Request) -> Handed {
-        let nobody = Refusal::NotLeader { leader: None };
+impl LocalServer for GrantsThenLosesQuorum {
+    fn send(&self, Request { id, body }: Request) -> SendOutcome {
+        let no_leader = Refusal::NotLeader { leader: None };
         self.0.responses([Response {
             id,
-            body: matches!(body, Ask::AdminRequest(_)).then_some(Answer::Granted).ok_or(nobody),
+            body: matches!(body, Ask::AdminRequest(_)).then_some(Answer::Granted).ok_or(no_leader),
         }]);
-        Handed::Sent
+        SendOutcome::Sent
     }
 }
 
@@ -122,7 +122,7 @@ impl LocalServer for LastWish {
 async fn a_removal_that_was_granted_is_never_said_to_be_not_done() {
     let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
     let clerk = Clerk::new(vec![local()], Connector::new(endpoint)).with_deadline(ms(200));
-    clerk.attach(|events| Arc::new(LastWish(events)));
+    clerk.attach(|events| Arc::new(GrantsThenLosesQuorum(events)));
     let ended = clerk.remove_member(3).await;
     assert!(matches!(ended, Err(MemberError::Unfinished { .. })), "{ended:?}");
 }

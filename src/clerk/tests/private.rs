@@ -6,8 +6,8 @@ use crate::wire::client::NodeCluster;
 
 const DAY: u64 = 86_400_000;
 
-fn unopened() -> Machine {
-    let mut machine = Machine::new(vec![local()], 4);
+fn unopened() -> ClientMachine {
+    let mut machine = ClientMachine::new(vec![local()], 4);
     machine.make_private();
     machine.use_batches(true);
     machine.identify(ms(0), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true });
@@ -15,7 +15,7 @@ fn unopened() -> Machine {
 }
 
 /// It has opened session 7, and written once.
-fn private() -> Machine {
+fn private() -> ClientMachine {
     let mut machine = unopened();
     machine.write(ms(0), NEVER, put("first"));
     let open = sent(&mut machine, A);
@@ -56,7 +56,7 @@ fn a_deadline_is_kept_also_in_a_batch_of_writes_without_one() {
         now = wake;
         machine.tick(now);
     }
-    assert_eq!((now, machine.outputs()), (ms(2_000), vec![Output::Finish(call, Ending::Unknown)]));
+    assert_eq!((now, machine.outputs()), (ms(2_000), vec![Output::Finish(call, CallOutcome::Unknown)]));
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn a_write_that_has_ended_as_unknown_frees_the_window_with_its_response() {
         let call = machine.write(ms(10), ms(20), put("x"));
         let request = sent(&mut machine, A);
         machine.tick(ms(20));
-        assert_eq!(ended(&mut machine, call), Ending::Unknown);
+        assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
         respond(&mut machine, 30, A, request.id, response.clone());
         for _ in 0..10 {
             machine.write(ms(40), NEVER, put("y"));
@@ -76,7 +76,7 @@ fn a_write_that_has_ended_as_unknown_frees_the_window_with_its_response() {
         }
         machine.resume(ms(50), call, NEVER);
         match response {
-            Ok(answer) => assert_eq!(ended(&mut machine, call), Ending::Done(answer)),
+            Ok(answer) => assert_eq!(ended(&mut machine, call), CallOutcome::Done(answer)),
             Err(_) => assert_eq!(number(&sent(&mut machine, A)), (7, 13, 13)),
         }
     }
@@ -89,18 +89,18 @@ fn what_can_never_succeed_ends_at_once() {
         let call = machine.write(ms(0), NEVER, put("x"));
         let open = sent(&mut machine, A);
         respond(&mut machine, 1, A, open.id, Err(refusal.clone()));
-        assert_eq!(ended(&mut machine, call), Ending::NotDone(refusal));
+        assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(refusal));
     }
 }
 
 #[test]
 fn only_a_node_that_ends_without_its_responses_leaves_a_write_in_doubt() {
-    let stop = |end: fn(&mut Machine, Duration, ServerId)| {
+    let stop = |end: fn(&mut ClientMachine, Duration, ServerId)| {
         let mut machine = private();
         let call = machine.write(ms(10), NEVER, put("x"));
         end(&mut machine, ms(11), A);
         ended(&mut machine, call)
     };
-    assert_eq!(stop(Machine::link_closed), Ending::NotDone(Refusal::Stopping));
-    assert_eq!(stop(Machine::link_down), Ending::Unknown);
+    assert_eq!(stop(ClientMachine::link_closed), CallOutcome::NotDone(Refusal::Stopping));
+    assert_eq!(stop(ClientMachine::link_down), CallOutcome::Unknown);
 }

@@ -5,7 +5,7 @@ use crate::clerk::machine::ServerInfo;
 use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
 use crate::wire::client::NodeCluster;
 
-fn up(machine: &mut Machine, at: u64, server: ServerId) {
+fn up(machine: &mut ClientMachine, at: u64, server: ServerId) {
     machine.identify(
         ms(at),
         server,
@@ -14,8 +14,8 @@ fn up(machine: &mut Machine, at: u64, server: ServerId) {
 }
 
 /// A call that has asked A for a snapshot. B is connected too.
-fn opening(deadline: u64) -> (Machine, CallId, Request) {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+fn opening(deadline: u64) -> (ClientMachine, CallId, Request) {
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     [A, B].into_iter().for_each(|server| up(&mut machine, 0, server));
     let open = Query::Snapshot(SnapshotRequest::Open { token: 5 }.into());
     let call = machine.read(ms(0), ms(deadline), open, Reads::Newest);
@@ -38,7 +38,7 @@ fn assert_closes(request: Request, index: u64) {
 fn a_snapshot_that_opens_after_the_deadline_is_closed() {
     let (mut machine, call, request) = opening(100);
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::NoAnswer);
+    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
     respond(&mut machine, 101, A, request.id, opened(9));
     assert_closes(sent(&mut machine, A), 9);
 }
@@ -50,7 +50,7 @@ fn the_snapshot_of_a_second_attempt_is_closed_on_its_own_server() {
         machine.tick(ms(400));
         let second = sent(&mut machine, B);
         respond(&mut machine, 401, B, second.id, opened(9));
-        assert_eq!(machine.outputs(), vec![Output::Finish(call, Ending::Done(opened(9).unwrap()))]);
+        assert_eq!(machine.outputs(), vec![Output::Finish(call, CallOutcome::Done(opened(9).unwrap()))]);
         respond(&mut machine, 402, A, first.id, opened(index));
         assert_closes(sent(&mut machine, A), index);
     }

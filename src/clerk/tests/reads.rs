@@ -2,20 +2,20 @@
 
 use super::*;
 use crate::clerk::watch::cursor::{Cursor, MirrorState};
-use crate::kv::{Changed, Keys, Page, WatchResponse};
+use crate::kv::{KeyChange, Keys, Page, WatchResponse};
 
 fn all() -> Keys {
     Keys::Prefix(Bytes::new())
 }
 
-fn watch(machine: &mut Machine) {
+fn watch(machine: &mut ClientMachine) {
     let question = Cursor { keys: all(), after: 9 }.question(5_000);
     machine.read(ms(10), ms(9_000), Query::WatchRequest(Box::new(question)), Reads::Newest);
     sent(machine, A);
 }
 
 /// How servers of 0.1.0 answer what they cannot read.
-fn misread(machine: &mut Machine) {
+fn misread(machine: &mut ClientMachine) {
     respond(machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed".into() }));
 }
 
@@ -30,7 +30,7 @@ fn a_server_of_protocol_1_is_asked_for_a_read_that_it_knows() {
 
 #[test]
 fn a_watch_leaves_a_server_of_protocol_1_and_one_that_is_silent_to_other_calls() {
-    let is_silent = |machine: &mut Machine| _ = machine.write(ms(11), ms(9_000), put("x"));
+    let is_silent = |machine: &mut ClientMachine| _ = machine.write(ms(11), ms(9_000), put("x"));
     for mishap in [misread, is_silent] {
         let mut machine = connected();
         watch(&mut machine);
@@ -68,7 +68,7 @@ fn a_reader_who_has_seen_a_key_come_hears_that_it_went() {
     let page = Some(Page { pairs: Vec::new(), more: false });
     mirror.take(&mirror.question(0), WatchResponse { page, ..WatchResponse::nothing(1..1) });
     let change = |mirror: &mut MirrorState, index, value| {
-        let changes = vec![Changed { index, key: "k".into(), value, expired: false }];
+        let changes = vec![KeyChange { index, key: "k".into(), value, expired: false }];
         mirror
             .take(&mirror.question(0), WatchResponse { changes, ..WatchResponse::nothing(index - 1..index) });
     };
@@ -81,7 +81,7 @@ fn a_reader_who_has_seen_a_key_come_hears_that_it_went() {
 
 #[test]
 fn reads_need_no_session_and_follow_the_leader() {
-    let mut machine = Machine::new(vec![local(), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     let call = machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
     assert_eq!(request.body, Ask::Read(Query::Len));
@@ -93,12 +93,12 @@ fn reads_need_no_session_and_follow_the_leader() {
     machine.link_up(ms(31), B);
     let request = sent(&mut machine, B);
     respond(&mut machine, 32, B, request.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
-    assert_eq!(ended(&mut machine, call), Ending::Done(Answer::Len { index: Index(1), pairs: 3 }));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(Answer::Len { index: Index(1), pairs: 3 }));
 }
 
 #[test]
 fn a_stale_read_asks_the_own_node_whoever_leads() {
-    let mut machine = Machine::new(vec![local(), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
@@ -115,8 +115,8 @@ fn a_stale_read_asks_the_own_node_whoever_leads() {
 }
 
 /// A node in this process that follows, and its leader, who has acknowledged this clerk's write at index 9.
-fn wrote_through_another() -> Machine {
-    let mut machine = Machine::new(vec![local(), remote(2)], 4);
+fn wrote_through_another() -> ClientMachine {
+    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.write(ms(0), ms(1_000), put("x"));
     let open = sent(&mut machine, A);
@@ -139,14 +139,14 @@ fn a_stale_read_finds_what_its_clerk_has_written() {
     let second = sent(&mut machine, B);
     assert_eq!(second.body, Ask::Stale(Query::Len));
     respond(&mut machine, 12, B, second.id, Ok(pairs(12)));
-    assert_eq!(ended(&mut machine, read), Ending::Done(pairs(12)));
+    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(12)));
     // What it has read it does not lose again either.
     let read = machine.read(ms(13), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 14, A, first.id, Ok(pairs(11)));
     let second = sent(&mut machine, B);
     respond(&mut machine, 15, B, second.id, Ok(pairs(12)));
-    assert_eq!(ended(&mut machine, read), Ending::Done(pairs(12)));
+    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(12)));
 }
 
 /// The leader is gone for good, and with it, as far as anybody can say, the write.
@@ -179,12 +179,12 @@ fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
             }
         }
     }
-    assert_eq!((endings, now), (vec![(read, Ending::Done(pairs(8)))], ms(1_010)));
+    assert_eq!((endings, now), (vec![(read, CallOutcome::Done(pairs(8)))], ms(1_010)));
     assert!((3..30).contains(&asked), "asked {asked} times");
     let read = machine.read(ms(1_020), ms(5_000), Query::Len, Reads::Any);
     let request = sent(&mut machine, A);
     respond(&mut machine, 1_021, A, request.id, Ok(pairs(8)));
-    assert_eq!(ended(&mut machine, read), Ending::Done(pairs(8)));
+    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(8)));
 }
 
 /// This node is cut off from the leader, and this clerk was for a while.
@@ -196,13 +196,13 @@ fn a_stale_read_finds_own_writes_again_once_their_leader_can_be_reached() {
     let first = sent(&mut machine, A);
     respond(&mut machine, 11, A, first.id, Ok(pairs(8)));
     machine.tick(ms(200));
-    assert_eq!(ended(&mut machine, read), Ending::Done(pairs(8)));
+    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(8)));
 
     // It does not wait, and connects to the leader for those that follow.
     let read = machine.read(ms(300), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 301, A, first.id, Ok(pairs(8)));
-    assert_eq!(machine.outputs(), [Output::Connect(B), Output::Finish(read, Ending::Done(pairs(8)))]);
+    assert_eq!(machine.outputs(), [Output::Connect(B), Output::Finish(read, CallOutcome::Done(pairs(8)))]);
     machine.link_up(ms(302), B);
 
     let read = machine.read(ms(303), ms(2_000), Query::Len, Reads::Any);
@@ -210,5 +210,5 @@ fn a_stale_read_finds_own_writes_again_once_their_leader_can_be_reached() {
     respond(&mut machine, 304, A, first.id, Ok(pairs(8)));
     let second = sent(&mut machine, B);
     respond(&mut machine, 305, B, second.id, Ok(pairs(9)));
-    assert_eq!(ended(&mut machine, read), Ending::Done(pairs(9)));
+    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(9)));
 }

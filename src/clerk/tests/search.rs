@@ -4,15 +4,15 @@ use super::*;
 use crate::wire::client::ServerTiming;
 
 const C: ServerId = ServerId(2);
-const QUICK: Option<ServerTiming> = Some(ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
-const CONFIRMED: Result<Answer, Refusal> = Ok(Answer::Len { index: Index(20), pairs: 1 });
+const FAST_TIMING: Option<ServerTiming> = Some(ServerTiming { heartbeat_ms: 10, election_min_ms: 50 });
+const CONFIRMED_READ: Result<Answer, Refusal> = Ok(Answer::Len { index: Index(20), pairs: 1 });
 
 fn names(node: u16) -> Result<Answer, Refusal> {
     Err(Refusal::NotLeader { leader: Some((NodeId(node.into()), address(node))) })
 }
 
 /// A client of three members that has sent a write to the leader `A` at 100 ms.
-fn waiting(timing: Option<ServerTiming>) -> (Machine, CallId, Request) {
+fn waiting(timing: Option<ServerTiming>) -> (ClientMachine, CallId, Request) {
     let mut machine = connected();
     machine.greeted(A, NodeId(1), timing);
     let call = machine.write(ms(100), ms(5_000), put("x"));
@@ -23,7 +23,7 @@ fn waiting(timing: Option<ServerTiming>) -> (Machine, CallId, Request) {
 /// Runs the timers until `end`. Each server is the node that `node` says, and answers probes as `answer` says. Returns the first
 /// write that is sent, with its time, and the number of probes.
 fn search(
-    machine: &mut Machine,
+    machine: &mut ClientMachine,
     end: u64,
     node: impl Fn(ServerId) -> u64,
     answer: impl Fn(ServerId, u64) -> Result<Answer, Refusal>,
@@ -59,55 +59,55 @@ fn by_place(server: ServerId) -> u64 {
 fn elected(server: ServerId, now: u64) -> Result<Answer, Refusal> {
     match now {
         ..165 => names(1),
-        _ if server == C => CONFIRMED,
+        _ if server == C => CONFIRMED_READ,
         _ => names(3),
     }
 }
 
 #[test]
 fn a_write_goes_to_the_successor_within_a_heartbeat_under_the_same_number() {
-    let (mut machine, call, first) = waiting(QUICK);
+    let (mut machine, call, first) = waiting(FAST_TIMING);
     let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
     assert_eq!((at, server, number(&again)), (170, C, number(&first)));
     done(&mut machine, 171, C, again.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
 #[test]
 fn a_write_that_the_successor_refuses_stays_in_doubt() {
-    let (mut machine, call, _) = waiting(QUICK);
+    let (mut machine, call, _) = waiting(FAST_TIMING);
     let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
     respond(&mut machine, at, server, again.id, Err(Refusal::Busy));
     machine.tick(ms(5_000));
-    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
 }
 
 #[test]
 fn a_slow_leader_keeps_its_write_and_the_search_ends_with_its_response() {
-    let (mut machine, call, first) = waiting(QUICK);
+    let (mut machine, call, first) = waiting(FAST_TIMING);
     assert_eq!(search(&mut machine, 390, by_place, |_, _| names(1)), (None, 48));
     done(&mut machine, 390, A, first.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
     assert_eq!(search(&mut machine, 60_000, by_place, |_, _| names(1)), (None, 0));
     assert_eq!(machine.wake_at(), None);
 }
 
 #[test]
 fn neither_a_stale_follower_nor_another_address_of_the_leader_moves_a_write() {
-    assert_eq!(search(&mut waiting(QUICK).0, 400, by_place, |_, _| names(2)).0, None);
-    assert_eq!(search(&mut waiting(QUICK).0, 400, |_| 1, |_, _| CONFIRMED), (None, 0));
+    assert_eq!(search(&mut waiting(FAST_TIMING).0, 400, by_place, |_, _| names(2)).0, None);
+    assert_eq!(search(&mut waiting(FAST_TIMING).0, 400, |_| 1, |_, _| CONFIRMED_READ), (None, 0));
 }
 
 #[test]
 fn a_successor_that_only_a_follower_knows_is_found() {
-    let answer = |server, _| if server == ServerId(3) { CONFIRMED } else { names(4) };
-    let (at, server, _) = search(&mut waiting(QUICK).0, 400, by_place, answer).0.unwrap();
+    let answer = |server, _| if server == ServerId(3) { CONFIRMED_READ } else { names(4) };
+    let (at, server, _) = search(&mut waiting(FAST_TIMING).0, 400, by_place, answer).0.unwrap();
     assert_eq!((at, server), (170, ServerId(3)));
 }
 
 #[test]
 fn silence_counts_from_the_last_response_while_an_earlier_write_waits() {
-    let (mut machine, _, first) = waiting(QUICK);
+    let (mut machine, _, first) = waiting(FAST_TIMING);
     machine.write(ms(101), ms(5_000), put("y"));
     let second = sent(&mut machine, A);
     done(&mut machine, 105, A, first.id);
@@ -117,8 +117,8 @@ fn silence_counts_from_the_last_response_while_an_earlier_write_waits() {
 
 #[test]
 fn a_session_is_opened_at_the_successor() {
-    let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
-    machine.greeted(A, NodeId(1), QUICK);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
+    machine.greeted(A, NodeId(1), FAST_TIMING);
     machine.link_up(ms(0), A);
     machine.write(ms(100), ms(5_000), put("x"));
     sent(&mut machine, A);

@@ -3,7 +3,7 @@
 use super::*;
 
 /// Asks `A`, which says `answer` at `at`, in a call that ends there.
-fn read_at_a(machine: &mut Machine, at: u64, answer: Result<Answer, Refusal>) {
+fn read_at_a(machine: &mut ClientMachine, at: u64, answer: Result<Answer, Refusal>) {
     let call = machine.read(ms(at), ms(at + 1), Query::Len, Reads::Newest);
     let request = sent(machine, A);
     respond(machine, at, A, request.id, answer);
@@ -42,7 +42,7 @@ fn a_busy_server_that_answers_some_is_not_left() {
 
 #[test]
 fn a_stale_read_that_the_own_node_refuses_is_asked_elsewhere() {
-    let mut machine = Machine::new(vec![local(), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Any);
     let request = sent(&mut machine, A);
@@ -58,7 +58,7 @@ fn a_redirect_that_comes_after_its_call_has_ended_is_followed() {
     let call = machine.read(ms(10), ms(210), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
     machine.tick(ms(210));
-    assert_eq!(ended(&mut machine, call), Ending::NoAnswer);
+    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 260, A, request.id, Err(Refusal::NotLeader { leader }));
     machine.read(ms(270), ms(470), Query::Len, Reads::Newest);
@@ -91,7 +91,7 @@ fn a_redirect_is_followed_under_the_same_number() {
     assert_eq!(number(&second), number(&first));
     assert_ne!(second.id, first.id);
     done(&mut machine, 13, B, second.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
     // The leader is remembered.
     machine.write(ms(14), ms(1_000), put("y"));
     sent(&mut machine, B);
@@ -108,7 +108,7 @@ fn a_lost_connection_asks_the_next_server_under_the_same_number() {
     let again = sent(&mut machine, B);
     assert_eq!(number(&again), number(&first));
     done(&mut machine, 22, B, again.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn silence_leaves_a_leader_that_is_cut_off_and_a_late_answer_still_counts() {
     machine.tick(wake);
     assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
     done(&mut machine, 2_000, A, first.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
 #[test]
@@ -154,7 +154,7 @@ fn a_slow_leader_that_answers_others_is_given_time() {
 
 #[test]
 fn connecting_is_staggered() {
-    let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.tick(ms(99));
@@ -168,7 +168,7 @@ fn connecting_is_staggered() {
 
 #[test]
 fn a_redirect_to_the_own_node_stays_in_the_process() {
-    let mut machine = Machine::new(vec![local(), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     let request = sent(&mut machine, A);
@@ -184,7 +184,7 @@ fn a_redirect_to_the_own_node_stays_in_the_process() {
 /// there again.
 #[test]
 fn calls_with_short_deadlines_leave_a_silent_server_too() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.link_up(ms(0), A);
@@ -195,14 +195,14 @@ fn calls_with_short_deadlines_leave_a_silent_server_too() {
     let outputs = machine.outputs();
     assert!(matches!(outputs.as_slice(), [Output::Finish(..), Output::Send(A, _)]), "{outputs:?}");
     machine.tick(ms(400));
-    assert_eq!(ended(&mut machine, short), Ending::NoAnswer);
+    assert_eq!(ended(&mut machine, short), CallOutcome::NoAnswer);
     machine.read(ms(400), ms(600), Query::Len, Reads::Newest);
     sent(&mut machine, B);
 }
 
 #[test]
 fn silence_is_not_counted_from_one_connection_to_the_next() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     let first = machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
     machine.link_up(ms(0), A);
@@ -223,30 +223,37 @@ fn silence_is_not_counted_from_one_connection_to_the_next() {
 
 #[test]
 fn who_could_not_connect_is_told_why() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
     machine.outputs();
     machine.connect_failed(ms(5), A, "unknown authority".into());
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::Unreached("unknown authority".into()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("unknown authority".into()));
 }
 
 #[test]
 fn a_refusal_says_more_than_a_later_silence() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
-    machine.connect_failed(ms(5), A, Unreached { why: "revoked".into(), cause: Cause::Refusal });
+    machine.connect_failed(
+        ms(5),
+        A,
+        ConnectFailure { why: "revoked".into(), cause: ConnectFailureKind::Refusal },
+    );
     machine.connect_failed(ms(9), B, "no answer".into());
     machine.outputs();
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::Unreached("revoked".into()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("revoked".into()));
 }
 
 /// Another user's nodes, say: waiting would not help.
 #[test]
 fn who_is_a_stranger_to_all_servers_is_told_at_once() {
-    let stranger = || Unreached { why: "it belongs to another cluster".into(), cause: Cause::Stranger };
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let stranger = || ConnectFailure {
+        why: "it belongs to another cluster".into(),
+        cause: ConnectFailureKind::Stranger,
+    };
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     for round in 0..2 {
         let at = round * 1_000;
         let call = machine.read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
@@ -254,13 +261,13 @@ fn who_is_a_stranger_to_all_servers_is_told_at_once() {
         machine.connect_failed(ms(at + 5), A, stranger());
         assert_eq!(machine.outputs(), vec![Output::Connect(B)], "the other one may be no stranger");
         machine.connect_failed(ms(at + 10), B, stranger());
-        assert_eq!(ended(&mut machine, call), Ending::Unreached(stranger().why));
+        assert_eq!(ended(&mut machine, call), CallOutcome::Unreached(stranger().why));
     }
 }
 
 #[test]
 fn a_revocation_ends_a_read_in_flight_although_a_server_is_down() {
-    let revoked = || Unreached { why: "revoked".into(), cause: Cause::Revoked };
+    let revoked = || ConnectFailure { why: "revoked".into(), cause: ConnectFailureKind::Revoked };
     let mut machine = connected();
     let call = machine.read(ms(10), ms(60_000), Query::Len, Reads::Newest);
     sent(&mut machine, A);
@@ -269,7 +276,7 @@ fn a_revocation_ends_a_read_in_flight_although_a_server_is_down() {
     machine.connect_failed(ms(600), ServerId(2), "no answer".into());
     assert!(!machine.is_refused_by_all(), "one server has not been tried again");
     machine.connect_failed(ms(610), A, revoked());
-    assert_eq!(ended(&mut machine, call), Ending::Unreached("revoked".into()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("revoked".into()));
     assert!(machine.is_refused_by_all());
 }
 
@@ -282,7 +289,7 @@ fn an_admin_request_without_a_response_is_not_called_undone() {
     machine.tick(ms(100));
     let ending = ended(&mut machine, call);
     assert!(
-        matches!(ending, Ending::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. }))),
+        matches!(ending, CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. }))),
         "{ending:?}"
     );
 }
@@ -291,7 +298,7 @@ fn an_admin_request_without_a_response_is_not_called_undone() {
 #[test]
 fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
     for refuses in [true, false] {
-        let mut machine = Machine::new(vec![remote(1), remote(2), remote(3)], 4);
+        let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
         let call = machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
         let hint = Refusal::NotLeader { leader: Some((NodeId(3), address(99))) };
         let mut asked = 0;
@@ -317,7 +324,7 @@ fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
                     Output::Finish(id, ending) => {
                         assert_eq!(
                             (id, ending),
-                            (call, Ending::Done(Answer::Len { index: Index(1), pairs: 3 }))
+                            (call, CallOutcome::Done(Answer::Len { index: Index(1), pairs: 3 }))
                         );
                         assert!(asked < 10, "the others were asked {asked} times");
                         asked = u64::MAX;
@@ -331,7 +338,7 @@ fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
 
 #[test]
 fn a_leader_out_of_reach_is_named() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(300), put("x"));
     let at = address(99);
     for now in 0..=300 {
@@ -347,7 +354,10 @@ fn a_leader_out_of_reach_is_named() {
                 }
                 Output::Finish(id, ending) => {
                     let why = "no answer".into();
-                    assert_eq!((id, ending), (call, Ending::LeaderUnreached { leader: 2, address: at, why }));
+                    assert_eq!(
+                        (id, ending),
+                        (call, CallOutcome::LeaderUnreached { leader: 2, address: at, why })
+                    );
                     return;
                 }
             }
@@ -358,8 +368,8 @@ fn a_leader_out_of_reach_is_named() {
 
 #[test]
 fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
-    let mut state = State::new(Machine::new(vec![remote(1)], 4));
-    state.connected(ms(1), A, Connection { link: Link::Local(Arc::new(Nowhere)), generation: 2 });
+    let mut state = DriverState::new(ClientMachine::new(vec![remote(1)], 4));
+    state.connected(ms(1), A, Connection { link: Link::Local(Arc::new(SilentNode)), generation: 2 });
     state.link_lost(ms(2), A, Some(1));
     state.machine.read(ms(3), ms(1_000), Query::Len, Reads::Newest);
     assert!(state.links[0].is_some());
@@ -375,8 +385,8 @@ fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
 fn read_among_followers(
     listed: u16,
     redirect: impl Fn(ServerId) -> Option<(NodeId, SocketAddr)>,
-) -> Result<Duration, Ending> {
-    let mut machine = Machine::new((1..=listed).map(remote).collect(), 4);
+) -> Result<Duration, CallOutcome> {
+    let mut machine = ClientMachine::new((1..=listed).map(remote).collect(), 4);
     machine.read(ms(0), ms(3_000), Query::Len, Reads::Newest);
     for at in 0..=3_000 {
         machine.tick(ms(at));
@@ -414,5 +424,5 @@ fn a_client_that_is_sent_in_a_circle_tries_its_other_servers() {
 fn a_client_that_has_no_other_server_names_the_wrong_address() {
     let (address, why) = (address(1), "the node that answers there does not lead".into());
     let ending = read_among_followers(2, |_| Some((NodeId(3), address)));
-    assert_eq!(ending, Err(Ending::LeaderUnreached { leader: 3, address, why }));
+    assert_eq!(ending, Err(CallOutcome::LeaderUnreached { leader: 3, address, why }));
 }

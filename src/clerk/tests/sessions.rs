@@ -19,7 +19,7 @@ fn an_expired_session_is_replaced_silently_where_nothing_is_in_doubt() {
     let again = sent(&mut machine, A);
     assert_eq!(number(&again), (40, 1, 1));
     done(&mut machine, 13, A, again.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
 /// Nobody has it in a session, so nothing of it can have expired.
@@ -31,7 +31,7 @@ fn a_write_that_waits_for_a_new_session_in_vain_was_not_done() {
     respond(&mut machine, 11, A, first.id, Err(Refusal::SessionExpired));
     assert_eq!(sent(&mut machine, A).body, Ask::Open);
     machine.tick(ms(200));
-    assert_eq!(ended(&mut machine, call), Ending::NoAnswer);
+    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
 }
 
 #[test]
@@ -47,12 +47,12 @@ fn an_expired_session_is_told_where_a_write_is_in_doubt() {
     machine.tick(ms(25));
     // Asked again at B under the old number, which is gone by then.
     respond(&mut machine, 30, B, 4, Err(Refusal::SessionExpired));
-    assert_eq!(ended(&mut machine, call), Ending::Expired);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Expired);
 }
 
 #[test]
 fn a_slow_answer_to_an_opening_is_taken_and_a_second_session_given_back() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     machine.write(ms(0), ms(20_000), put("first"));
     machine.outputs();
     machine.link_up(ms(1), A);
@@ -70,7 +70,7 @@ fn a_slow_answer_to_an_opening_is_taken_and_a_second_session_given_back() {
 /// given back.
 #[test]
 fn however_many_sessions_come_late_one_is_kept() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     machine.write(ms(0), ms(600_000), put("first"));
     machine.outputs();
     machine.link_up(ms(1), A);
@@ -94,7 +94,7 @@ fn however_many_sessions_come_late_one_is_kept() {
 
 #[test]
 fn a_leader_that_answers_others_is_given_time_to_open() {
-    let mut machine = Machine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.write(ms(0), ms(20_000), put("first"));
     machine.read(ms(0), ms(20_000), Query::Len, Reads::Newest);
     machine.outputs();
@@ -113,13 +113,13 @@ fn a_leader_that_answers_others_is_given_time_to_open() {
 
 #[test]
 fn no_space_for_a_session_is_told_at_once() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(20_000), put("first"));
     machine.outputs();
     machine.link_up(ms(1), A);
     let open = sent(&mut machine, A);
     respond(&mut machine, 2, A, open.id, Err(Refusal::NoSpace));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(Refusal::NoSpace));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(Refusal::NoSpace));
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_session_that_is_another_clerks_is_told_where_a_write_is_in_doubt() {
     machine.tick(ms(100));
     let second = sent(&mut machine, B);
     respond(&mut machine, 101, B, second.id, not_yours());
-    assert_eq!(ended(&mut machine, call), Ending::Expired);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Expired);
 }
 
 #[test]
@@ -167,13 +167,14 @@ fn a_session_that_is_another_clerks_is_replaced_silently_once() {
     let again = sent(&mut machine, A);
     assert_eq!(number(&again), (40, 1, 1));
     respond(&mut machine, 13, A, again.id, not_yours());
-    assert!(matches!(ended(&mut machine, call), Ending::NotDone(Refusal::BadRequest { .. })));
+    assert!(matches!(ended(&mut machine, call), CallOutcome::NotDone(Refusal::BadRequest { .. })));
 }
 
 #[test]
 fn each_session_begins_at_a_number_of_its_own() {
     let mut random = [u64::MAX, 400].into_iter();
-    let mut machine = Machine::with_random(vec![local()], 4, move || random.next().expect("two sessions"));
+    let mut machine =
+        ClientMachine::with_random(vec![local()], 4, move || random.next().expect("two sessions"));
     let call = machine.write(ms(0), ms(1_000), put("x"));
     let open = sent(&mut machine, A);
     respond(&mut machine, 1, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
@@ -222,40 +223,40 @@ fn two_copies_of_one_clerk_both_have_their_writes_done() {
                 other => panic!("{other:?}"),
             }
         };
-        assert!(matches!(ending, Ending::Done(Answer::Written { .. })), "{ending:?}");
+        assert!(matches!(ending, CallOutcome::Done(Answer::Written { .. })), "{ending:?}");
         assert_eq!(apply(&open).1, Some(Bytes::from(value)));
     }
 }
 
 #[test]
 fn a_write_that_has_ended_wants_no_session() {
-    let mut machine = Machine::new(vec![remote(1)], 4);
+    let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(100), put("x"));
     machine.outputs();
     machine.link_up(ms(1), A);
     let open = sent(&mut machine, A);
     respond(&mut machine, 2, A, open.id, Err(Refusal::SessionTableFull));
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(Refusal::SessionTableFull));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(Refusal::SessionTableFull));
     machine.tick(ms(1_000));
     assert_eq!((machine.outputs(), machine.wake_at()), (vec![], None));
 }
 
 /// A node of this process that does whatever it is asked, at once.
-struct Desk {
+struct RecordingNode {
     events: LinkEvents,
     asked: Arc<Mutex<Vec<Ask>>>,
 }
 
-impl LocalServer for Desk {
-    fn send(&self, Request { id, body }: Request) -> Handed {
+impl LocalServer for RecordingNode {
+    fn send(&self, Request { id, body }: Request) -> SendOutcome {
         self.asked.lock().unwrap().push(body.clone());
         let answer = match body {
             Ask::Open => Answer::Opened { session: SessionId(7) },
             _ => written(),
         };
         self.events.responses([Response { id, body: Ok(answer) }]);
-        Handed::Sent
+        SendOutcome::Sent
     }
 }
 
@@ -264,7 +265,7 @@ async fn the_last_clone_of_a_clerk_gives_the_session_back() {
     let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
     let clerk = Clerk::new(vec![local()], Connector::new(endpoint));
     let asked = Arc::new(Mutex::new(Vec::new()));
-    clerk.attach(|events| Arc::new(Desk { events, asked: asked.clone() }));
+    clerk.attach(|events| Arc::new(RecordingNode { events, asked: asked.clone() }));
     let clone = clerk.with_deadline(ms(60_000));
     drop(clerk);
     assert_eq!(clone.put("k", "v").await.unwrap(), 9);

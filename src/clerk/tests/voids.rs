@@ -12,7 +12,7 @@ fn unmet() -> Answer {
 }
 
 /// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the void.
-fn refused_in_doubt(refusal: &Refusal) -> (Machine, CallId, Request) {
+fn refused_in_doubt(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(5_000), put("x"));
     sent(&mut machine, A);
@@ -35,7 +35,7 @@ fn a_void_that_is_executed_makes_the_refusal_definite_and_frees_the_window() {
     {
         let (mut machine, call, void) = refused_in_doubt(&refusal);
         respond(&mut machine, 14, B, void.id, Ok(unmet()));
-        assert_eq!(ended(&mut machine, call), Ending::NotDone(refusal));
+        assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(refusal));
         machine.write(ms(15), ms(5_000), put("y"));
         assert_eq!(number(&sent(&mut machine, B)), (7, 3, 3));
     }
@@ -48,7 +48,7 @@ fn a_void_that_finds_its_number_taken_leads_to_the_reply_and_keeps_the_session()
     let again = sent(&mut machine, B);
     assert_eq!(number(&again), (7, 2, 2));
     done(&mut machine, 15, B, again.id);
-    assert_eq!(ended(&mut machine, call), Ending::Done(written()));
+    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
     assert_eq!(machine.session(), Some(SessionId(7)));
 }
 
@@ -58,7 +58,7 @@ fn a_session_that_has_expired_refuses_both() {
     respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
     let again = sent(&mut machine, B);
     respond(&mut machine, 15, B, again.id, Err(Refusal::SessionExpired));
-    assert_eq!(ended(&mut machine, call), Ending::Expired);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Expired);
 }
 
 /// A node of 0.3.0 on a full disk.
@@ -72,19 +72,19 @@ fn a_void_that_is_refused_settles_nothing() {
     assert_eq!(number(&again), (7, 2, 2), "there may be room by now");
     respond(&mut machine, 201, B, again.id, Err(Refusal::NoSpace));
     machine.tick(ms(5_000));
-    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
 }
 
 #[test]
 fn a_void_whose_response_is_lost_is_sent_again() {
     let (mut machine, call, _) = refused_in_doubt(&QUOTA);
     machine.tick(ms(5_000));
-    assert_eq!(ended(&mut machine, call), Ending::Unknown);
+    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
     machine.identify(ms(5_001), B, ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true });
     machine.resume(ms(5_002), call, ms(9_000));
     let again = sent(&mut machine, B);
     respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
     let void = sent(&mut machine, B);
     respond(&mut machine, 5_004, B, void.id, Ok(unmet()));
-    assert_eq!(ended(&mut machine, call), Ending::NotDone(QUOTA));
+    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(QUOTA));
 }

@@ -12,10 +12,12 @@ use bytes::Bytes;
 use raftmap_storage::types::{NodeId, Position};
 
 use crate::clerk::Reads;
-use crate::clerk::machine::{CallId, Ending, Machine, Output, ServerAddress, ServerId, ServerInfo, Unsent};
+use crate::clerk::machine::{
+    CallId, CallOutcome, ClientMachine, Output, ServerAddress, ServerId, ServerInfo, UnsentReason,
+};
 use crate::kv::{
-    self, Command, Limits, LogTime, Outcome, Owner, Proposal, Restore, SessionId, StateMachine, Transacted,
-    Transaction,
+    self, Command, Limits, LogTime, Outcome, Owner, Proposal, SessionId, SnapshotDecoder, StateMachine,
+    Transacted, Transaction,
 };
 use crate::wire::client::{Answer, Ask, NodeCluster, Query, Refusal, Request, Response, answer_to};
 
@@ -25,9 +27,9 @@ const BUSY_MS: u64 = 20_000;
 const OWNER: Owner = Owner([1; 16]);
 
 /// A linear congruential generator; its low bits are poor and are not used.
-struct Dice(u64);
+struct Lcg(u64);
 
-impl Dice {
+impl Lcg {
     fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % bound
@@ -52,46 +54,46 @@ struct Link {
 
 /// A clerk's connection to a server.
 #[derive(Clone, Copy)]
-struct Place {
+struct LinkId {
     clerk: usize,
     server: usize,
     generation: u64,
 }
 
 enum Event {
-    Connected { clerk: usize, server: usize, well: bool },
-    Request(Place, Request),
-    Execute { at: Place, request: Request, answered: bool },
-    Response(Place, Response),
+    Connected { clerk: usize, server: usize, succeeds: bool },
+    Request(LinkId, Request),
+    Execute { at: LinkId, request: Request, answered: bool },
+    Response(LinkId, Response),
 }
 
 struct Client {
-    machine: Machine,
+    machine: ClientMachine,
     links: [Link; 3],
     /// Tokens that it has been told of: as written, or in a read.
-    told: BTreeSet<u64>,
+    known: BTreeSet<u64>,
     /// A stale read looked for that as long as it may, and no write was acknowledged since: others need not
     /// wait.
-    looked: bool,
+    has_waited: bool,
 }
 
 /// A stale read under way.
-struct Reading {
+struct StaleRead {
     begun: u64,
     /// Milliseconds after which the stale read may return without the writes that its clerk was told of.
-    patience: u64,
-    told: BTreeSet<u64>,
+    timeout: u64,
+    known: BTreeSet<u64>,
 }
 
 /// What became of each token that a call was to append.
 #[derive(Default)]
-struct Fates {
+struct WriteOutcomes {
     open: BTreeMap<(usize, CallId), u64>,
     parked: Vec<((usize, CallId), u64)>,
     done: Vec<u64>,
     not_done: Vec<u64>,
     /// Nobody was told: they may be there once or not at all.
-    unsaid: usize,
+    unreported: usize,
     /// Voids that were executed.
     voided: usize,
     /// The token of each number that was executed, and in which log that was.
@@ -102,13 +104,13 @@ struct Fates {
 
 struct World {
     seed: u64,
-    dice: Dice,
+    random: Lcg,
     now: u64,
     clerks: Vec<Client>,
     map: StateMachine,
     /// What each server has applied when it does not lead.
     applied: [StateMachine; 3],
-    reads: BTreeMap<(usize, CallId), Reading>,
+    reads: BTreeMap<(usize, CallId), StaleRead>,
     /// Stale reads that found all that they had to, and others.
     found: (usize, usize),
     /// What earlier logs held when they ended.
@@ -125,7 +127,7 @@ struct World {
     events: BTreeMap<(u64, u64), Event>,
     next_event: u64,
     tokens: u64,
-    fates: Fates,
+    outcomes: WriteOutcomes,
 }
 
 fn address(server: usize) -> std::net::SocketAddr {
@@ -139,9 +141,9 @@ fn ms(millis: u64) -> Duration {
 impl Client {
     fn new(seed: u64) -> Self {
         let servers = (0..3).map(|server| ServerAddress::Remote(address(server).into())).collect();
-        let mut dice = Dice(seed);
-        let machine = Machine::with_random(servers, 4, move || dice.below(1 << 31) << 31);
-        Self { machine, links: [Link::default(); 3], told: BTreeSet::new(), looked: false }
+        let mut random = Lcg(seed);
+        let machine = ClientMachine::with_random(servers, 4, move || random.below(1 << 31) << 31);
+        Self { machine, links: [Link::default(); 3], known: BTreeSet::new(), has_waited: false }
     }
 }
 
@@ -154,7 +156,7 @@ impl World {
         let map = StateMachine::new(limits);
         Self {
             seed,
-            dice: Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15)),
+            random: Lcg(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15)),
             now: 0,
             clerks: (0..clerks).map(|clerk| Client::new(seed * 10 + clerk)).collect(),
             applied: [map.clone(), map.clone(), map.clone()],
@@ -170,18 +172,23 @@ impl World {
             events: BTreeMap::new(),
             next_event: 0,
             tokens: 0,
-            fates: Fates::default(),
+            outcomes: WriteOutcomes::default(),
         }
     }
 
-    fn run(mut self) -> (Fates, (usize, usize)) {
+    fn run(mut self) -> (WriteOutcomes, (usize, usize)) {
         loop {
             self.carry_out();
             let draining = self.now > BUSY_MS;
-            if draining && self.events.is_empty() && self.fates.open.is_empty() && self.reads.is_empty() {
+            if draining && self.events.is_empty() && self.outcomes.open.is_empty() && self.reads.is_empty() {
                 break;
             }
-            assert!(self.now < BUSY_MS + 60_000, "{} these calls hang: {:?}", self.replay(), self.fates.open);
+            assert!(
+                self.now < BUSY_MS + 60_000,
+                "{} these calls hang: {:?}",
+                self.replay(),
+                self.outcomes.open
+            );
             self.pass_time();
             let due = |clerk: &&mut Client| clerk.machine.wake_at().is_some_and(|at| at <= ms(self.now));
             if let Some(clerk) = self.clerks.iter_mut().find(due) {
@@ -195,7 +202,7 @@ impl World {
             }
         }
         self.check();
-        (self.fates, self.found)
+        (self.outcomes, self.found)
     }
 
     fn replay(&self) -> String {
@@ -206,7 +213,7 @@ impl World {
         let event = self.events.keys().next().map(|(at, _)| *at);
         let wake = self.clerks.iter().filter_map(|clerk| clerk.machine.wake_at()).min();
         let wake = wake.map(|at| at.as_millis() as u64 + 1);
-        let step = self.now + 1 + self.dice.below(20);
+        let step = self.now + 1 + self.random.below(20);
         let next = [event, wake].into_iter().flatten().fold(step, u64::min);
         self.now = self.now.max(next);
     }
@@ -234,17 +241,17 @@ impl World {
     fn carry_out_one(&mut self, clerk: usize, output: Output) {
         match output {
             Output::Connect(ServerId(server)) => {
-                let (delay, well) = (1 + self.dice.below(150), self.dice.percent(80));
-                self.later(delay, Event::Connected { clerk, server, well });
+                let (delay, succeeds) = (1 + self.random.below(150), self.random.percent(80));
+                self.later(delay, Event::Connected { clerk, server, succeeds });
             }
-            Output::Send(_, request) if self.dice.percent(2) => {
-                self.clerks[clerk].machine.unsent(ms(self.now), request.id, Unsent::NoRoom);
+            Output::Send(_, request) if self.random.percent(2) => {
+                self.clerks[clerk].machine.unsent(ms(self.now), request.id, UnsentReason::NoRoom);
             }
             Output::Send(ServerId(server), request) => {
                 let Link { generation, up } = self.clerks[clerk].links[server];
-                if up && !self.dice.percent(3) {
-                    let delay = self.dice.delay();
-                    self.later(delay, Event::Request(Place { clerk, server, generation }, request));
+                if up && !self.random.percent(3) {
+                    let delay = self.random.delay();
+                    self.later(delay, Event::Request(LinkId { clerk, server, generation }, request));
                 }
             }
             Output::Disconnect(_) => panic!("{} no server says a cluster id", self.replay()),
@@ -252,49 +259,49 @@ impl World {
         }
     }
 
-    fn ended(&mut self, call: (usize, CallId), ending: Ending) {
+    fn ended(&mut self, call: (usize, CallId), ending: CallOutcome) {
         if let Some(read) = self.reads.remove(&call) {
             return self.read_ended(call.0, read, ending);
         }
-        let token = self.fates.open.remove(&call);
+        let token = self.outcomes.open.remove(&call);
         let token = token.unwrap_or_else(|| panic!("{} {call:?} ended twice: {ending:?}", self.replay()));
         match ending {
-            Ending::Done(
+            CallOutcome::Done(
                 Answer::Written { .. } | Answer::Transacted { result: Ok(Transacted::Done { .. }), .. },
             ) => {
-                self.clerks[call.0].told.insert(token);
-                self.clerks[call.0].looked = false;
-                self.fates.done.push(token);
+                self.clerks[call.0].known.insert(token);
+                self.clerks[call.0].has_waited = false;
+                self.outcomes.done.push(token);
             }
-            Ending::Done(other) => panic!("{} {call:?} was answered {other:?}", self.replay()),
-            Ending::NotDone(_)
-            | Ending::NoAnswer
-            | Ending::Unreached(_)
-            | Ending::LeaderUnreached { .. }
-            | Ending::ClusterChanged
-            | Ending::ReadOnly
-            | Ending::Full(_) => {
-                self.fates.not_done.push(token);
+            CallOutcome::Done(other) => panic!("{} {call:?} was answered {other:?}", self.replay()),
+            CallOutcome::NotDone(_)
+            | CallOutcome::NoAnswer
+            | CallOutcome::Unreached(_)
+            | CallOutcome::LeaderUnreached { .. }
+            | CallOutcome::ClusterChanged
+            | CallOutcome::ReadOnly
+            | CallOutcome::Full(_) => {
+                self.outcomes.not_done.push(token);
             }
-            Ending::Unknown => self.fates.parked.push((call, token)),
-            Ending::Expired => self.fates.unsaid += 1,
+            CallOutcome::Unknown => self.outcomes.parked.push((call, token)),
+            CallOutcome::Expired => self.outcomes.unreported += 1,
         }
     }
 
-    fn read_ended(&mut self, clerk: usize, read: Reading, ending: Ending) {
-        let Ending::Done(Answer::Got { found, .. }) = ending else { return };
+    fn read_ended(&mut self, clerk: usize, read: StaleRead, ending: CallOutcome) {
+        let CallOutcome::Done(Answer::Got { found, .. }) = ending else { return };
         let there: BTreeSet<u64> = tokens(&found.map(|found| found.value).unwrap_or_default()).collect();
         let (took, replay) = (self.now - read.begun, self.replay());
-        let Client { told, looked, .. } = &mut self.clerks[clerk];
-        *looked |= took >= read.patience;
-        if read.told.is_subset(&there) {
+        let Client { known, has_waited, .. } = &mut self.clerks[clerk];
+        *has_waited |= took >= read.timeout;
+        if read.known.is_subset(&there) {
             self.found.0 += 1;
-            told.extend(there);
+            known.extend(there);
         } else {
             // The places that a clerk remembers are of one log: after another one has begun a read may miss
             // what is in that.
             assert!(
-                *looked || !self.ended.is_empty(),
+                *has_waited || !self.ended.is_empty(),
                 "{replay} a read misses what its clerk knows after {took} ms"
             );
             self.found.1 += 1;
@@ -305,7 +312,7 @@ impl World {
 
     fn happen(&mut self, event: Event) {
         match event {
-            Event::Connected { clerk, server, well: true } => {
+            Event::Connected { clerk, server, succeeds: true } => {
                 let Client { machine, links, .. } = &mut self.clerks[clerk];
                 links[server].generation += 1;
                 links[server].up = true;
@@ -316,7 +323,7 @@ impl World {
                     ServerInfo { era: None, cluster, is_since_0_4: true },
                 );
             }
-            Event::Connected { clerk, server, well: false } => {
+            Event::Connected { clerk, server, succeeds: false } => {
                 self.clerks[clerk].machine.connect_failed(ms(self.now), ServerId(server), "nobody".into());
             }
             Event::Request(at, request) => self.arrive(at, request),
@@ -327,7 +334,7 @@ impl World {
                     self.reply(at, Response { id, body });
                 }
             }
-            Event::Response(Place { clerk, server, generation }, response) => {
+            Event::Response(LinkId { clerk, server, generation }, response) => {
                 let Client { machine, links, .. } = &mut self.clerks[clerk];
                 if links[server].up && links[server].generation == generation {
                     machine.response(ms(self.now), ServerId(server), response);
@@ -345,10 +352,10 @@ impl World {
         }
     }
 
-    fn arrive(&mut self, at: Place, request: Request) {
+    fn arrive(&mut self, at: LinkId, request: Request) {
         let id = request.id;
         if let Ask::Stale(Query::Get { key }) = &request.body {
-            if self.leader == Some(at.server) || self.dice.percent(30) {
+            if self.leader == Some(at.server) || self.random.percent(30) {
                 self.applied[at.server] = self.map.clone();
             }
             let map = &self.applied[at.server];
@@ -356,26 +363,26 @@ impl World {
             return self.reply(at, Response { id, body: Ok(answer) });
         }
         let refusal = if self.leader != Some(at.server) {
-            let known = self.leader.filter(|_| self.dice.percent(70));
+            let known = self.leader.filter(|_| self.random.percent(70));
             Refusal::NotLeader { leader: known.map(|at| (NodeId(at as u64 + 1), address(at))) }
         } else if let Some(refusal) = self.no_room.clone().filter(|_| self.needs_room(&request.body)) {
             refusal
-        } else if self.dice.percent(3) {
+        } else if self.random.percent(3) {
             Refusal::Busy
-        } else if self.dice.percent(2) {
-            if self.dice.percent(50) {
+        } else if self.random.percent(2) {
+            if self.random.percent(50) {
                 Refusal::NoSpace
             } else {
                 Refusal::QuotaExceeded { used: 1, quota: 1 }
             }
-        } else if self.dice.percent(8) {
-            if self.dice.percent(50) {
-                let delay = self.dice.below(2_500);
+        } else if self.random.percent(8) {
+            if self.random.percent(50) {
+                let delay = self.random.below(2_500);
                 self.later(delay, Event::Execute { at, request, answered: false });
             }
             Refusal::Lost
         } else {
-            let delay = if self.dice.percent(10) { self.dice.below(900) } else { self.dice.below(20) };
+            let delay = if self.random.percent(10) { self.random.below(900) } else { self.random.below(20) };
             return self.later(delay, Event::Execute { at, request, answered: true });
         };
         self.reply(at, Response { id, body: Err(refusal) });
@@ -392,9 +399,9 @@ impl World {
         self.map.recall(&request).is_none()
     }
 
-    fn reply(&mut self, at: Place, response: Response) {
-        if !self.dice.percent(4) {
-            let delay = self.dice.delay();
+    fn reply(&mut self, at: LinkId, response: Response) {
+        if !self.random.percent(4) {
+            let delay = self.random.delay();
             self.later(delay, Event::Response(at, response));
         }
     }
@@ -454,12 +461,12 @@ impl World {
                     .unwrap()
                     .is_some_and(|found| found.version == self.map.applied_index().0);
                 let token = is_new.then(|| tokens(&self.log()).last().expect("it was appended"));
-                self.fates.executed.extend(token.map(|token| (number, (token, log))));
+                self.outcomes.executed.extend(token.map(|token| (number, (token, log))));
             }
             Outcome::Transacted { .. } => {
-                self.fates.voided += 1;
-                let earlier = self.fates.executed.get(&number).filter(|(_, its_log)| *its_log < log);
-                self.fates.rolled_back.extend(earlier.map(|(token, its_log)| (*token, its_log + 1)));
+                self.outcomes.voided += 1;
+                let earlier = self.outcomes.executed.get(&number).filter(|(_, its_log)| *its_log < log);
+                self.outcomes.rolled_back.extend(earlier.map(|(token, its_log)| (*token, its_log + 1)));
             }
             _ => {}
         }
@@ -470,10 +477,10 @@ impl World {
     fn begin_anew(&mut self) {
         self.ended.push(self.log());
         let empty = StateMachine::new(*self.map.limits());
-        self.map = self.copy.take().filter(|_| self.dice.percent(50)).unwrap_or(empty);
+        self.map = self.copy.take().filter(|_| self.random.percent(50)).unwrap_or(empty);
         self.applied.fill(self.map.clone());
-        self.clerks.iter_mut().for_each(|clerk| clerk.told.clear());
-        self.reads.values_mut().for_each(|read| read.told.clear());
+        self.clerks.iter_mut().for_each(|clerk| clerk.known.clear());
+        self.reads.values_mut().for_each(|read| read.known.clear());
         self.events.retain(|_, event| matches!(event, Event::Connected { .. } | Event::Response(..)));
         for clerk in 0..self.clerks.len() {
             (0..3).for_each(|server| self.cut(clerk, server));
@@ -487,23 +494,23 @@ impl World {
     // ---- What callers and the world do ----
 
     fn act(&mut self) {
-        match self.dice.below(100) {
+        match self.random.below(100) {
             0..12 => self.append(),
             12..16 => self.read(),
             35..37 => {
-                self.leader = Some(self.dice.below(3) as usize).filter(|_| !self.dice.percent(30));
+                self.leader = Some(self.random.below(3) as usize).filter(|_| !self.random.percent(30));
             }
             37..39 => {
-                let (clerk, server) = (self.any_clerk(), self.dice.below(3) as usize);
+                let (clerk, server) = (self.any_clerk(), self.random.below(3) as usize);
                 self.cut(clerk, server);
             }
             39..46 => self.resolve(),
-            46 if self.ttl_ms < 5_000 || self.dice.percent(10) => {
-                self.now += self.dice.below(self.ttl_ms.min(4_000));
+            46 if self.ttl_ms < 5_000 || self.random.percent(10) => {
+                self.now += self.random.below(self.ttl_ms.min(4_000));
             }
-            47 if self.dice.percent(30) => self.give_up(),
-            48 if self.clerks.len() > 1 && self.dice.percent(30) => self.begin_anew(),
-            49 if self.dice.percent(30) => self.copy = Some(restored(&self.map)),
+            47 if self.random.percent(30) => self.give_up(),
+            48 if self.clerks.len() > 1 && self.random.percent(30) => self.begin_anew(),
+            49 if self.random.percent(30) => self.copy = Some(restored(&self.map)),
             50 => {
                 let refusals = [
                     Refusal::NoSpace,
@@ -512,49 +519,49 @@ impl World {
                     Refusal::PermissionDenied { key: Bytes::new(), is_range: false, is_write: true },
                     Refusal::NotAllowed,
                 ];
-                self.no_room = refusals.get(self.dice.below(20) as usize).cloned();
+                self.no_room = refusals.get(self.random.below(20) as usize).cloned();
             }
             _ => {}
         }
     }
 
     fn any_clerk(&mut self) -> usize {
-        self.dice.below(self.clerks.len() as u64) as usize
+        self.random.below(self.clerks.len() as u64) as usize
     }
 
     fn append(&mut self) {
         self.tokens += 1;
-        let deadline = self.now + 20 + self.dice.below(2_500);
+        let deadline = self.now + 20 + self.random.below(2_500);
         let value = Bytes::from(format!("{};", self.tokens));
-        let (clerk, as_transaction) = (self.any_clerk(), !self.old_servers && self.dice.percent(30));
+        let (clerk, as_transaction) = (self.any_clerk(), !self.old_servers && self.random.percent(30));
         let (now, deadline, machine) = (ms(self.now), ms(deadline), &mut self.clerks[clerk].machine);
         let call = if as_transaction {
             machine.transact(now, deadline, Transaction::new().append("log", value))
         } else {
             machine.write(now, deadline, Command::Append { key: Bytes::from_static(b"log"), value })
         };
-        self.fates.open.insert((clerk, call), self.tokens);
+        self.outcomes.open.insert((clerk, call), self.tokens);
     }
 
     fn read(&mut self) {
         let (begun, clerk) = (self.now, self.any_clerk());
-        let time = 20 + self.dice.below(4_000);
+        let time = 20 + self.random.below(4_000);
         let query = Query::Get { key: Bytes::from_static(b"log") };
-        let Client { machine, told, .. } = &mut self.clerks[clerk];
+        let Client { machine, known, .. } = &mut self.clerks[clerk];
         let call = machine.read(ms(begun), ms(begun + time), query, Reads::Any);
-        let reading = Reading { begun, patience: 1_000.min(time / 2), told: told.clone() };
+        let reading = StaleRead { begun, timeout: 1_000.min(time / 2), known: known.clone() };
         self.reads.insert((clerk, call), reading);
     }
 
     fn resolve(&mut self) {
-        if self.fates.parked.is_empty() {
+        if self.outcomes.parked.is_empty() {
             return;
         }
-        let at = self.dice.below(self.fates.parked.len() as u64) as usize;
-        let (call, token) = self.fates.parked.swap_remove(at);
-        if self.dice.percent(70) {
-            let deadline = self.now + 10 + self.dice.below(2_000);
-            self.fates.open.insert(call, token);
+        let at = self.random.below(self.outcomes.parked.len() as u64) as usize;
+        let (call, token) = self.outcomes.parked.swap_remove(at);
+        if self.random.percent(70) {
+            let deadline = self.now + 10 + self.random.below(2_000);
+            self.outcomes.open.insert(call, token);
             self.clerks[call.0].machine.resume(ms(self.now), call.1, ms(deadline));
         } else {
             self.forget(call);
@@ -562,19 +569,19 @@ impl World {
     }
 
     fn give_up(&mut self) {
-        if let Some((call, _)) = self.fates.open.pop_first() {
+        if let Some((call, _)) = self.outcomes.open.pop_first() {
             self.forget(call);
         }
     }
 
     fn forget_parked(&mut self) {
-        for (call, _) in std::mem::take(&mut self.fates.parked) {
+        for (call, _) in std::mem::take(&mut self.outcomes.parked) {
             self.forget(call);
         }
     }
 
     fn forget(&mut self, (clerk, call): (usize, CallId)) {
-        self.fates.unsaid += 1;
+        self.outcomes.unreported += 1;
         self.clerks[clerk].machine.forget(ms(self.now), call);
     }
 
@@ -591,11 +598,11 @@ impl World {
                 there.insert(token, number);
             }
         }
-        for token in &self.fates.done {
+        for token in &self.outcomes.done {
             assert!(there.contains_key(token), "{replay} {token} was acknowledged and is not there");
         }
-        for token in &self.fates.not_done {
-            let from = self.fates.rolled_back.get(token).unwrap_or(&0);
+        for token in &self.outcomes.not_done {
+            let from = self.outcomes.rolled_back.get(token).unwrap_or(&0);
             assert!(
                 there.get(token).is_none_or(|last| last < from),
                 "{replay} {token} was said not to be done and is there"
@@ -606,13 +613,13 @@ impl World {
 }
 
 fn tokens(log: &[u8]) -> impl Iterator<Item = u64> {
-    let words = log.split(|byte| *byte == b';').filter(|word| !word.is_empty());
-    words.map(|word| String::from_utf8_lossy(word).parse().expect("a number"))
+    let parts = log.split(|byte| *byte == b';').filter(|part| !part.is_empty());
+    parts.map(|part| String::from_utf8_lossy(part).parse().expect("a number"))
 }
 
 /// The map as a snapshot keeps it.
 fn restored(map: &StateMachine) -> StateMachine {
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     map.image()
         .chunks()
         .map(Result::unwrap)
@@ -624,21 +631,24 @@ fn restored(map: &StateMachine) -> StateMachine {
 fn no_call_is_told_anything_that_is_not_so() {
     let one = std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = one.map_or(SEEDS, |seed| seed..=seed);
-    let (mut done, mut not_done, mut unsaid) = (0, 0, 0);
+    let (mut done, mut not_done, mut unreported) = (0, 0, 0);
     let (mut found, mut missed, mut voided) = (0, 0, 0);
     for seed in seeds {
-        let (fates, reads) = World::new(seed).run();
+        let (outcomes, reads) = World::new(seed).run();
         found += reads.0;
         missed += reads.1;
-        done += fates.done.len();
-        not_done += fates.not_done.len();
-        unsaid += fates.unsaid;
-        voided += fates.voided;
+        done += outcomes.done.len();
+        not_done += outcomes.not_done.len();
+        unreported += outcomes.unreported;
+        voided += outcomes.voided;
     }
     // Worlds in which nothing works, or in which nothing is ever in doubt, would show little.
-    let telling = done > 7_000 && not_done > 7_000 && unsaid > 1_500;
-    assert!(telling || one.is_some(), "{done} done, {not_done} not done, {unsaid} unsaid");
+    let is_significant = done > 7_000 && not_done > 7_000 && unreported > 1_500;
+    assert!(is_significant || one.is_some(), "{done} done, {not_done} not done, {unreported} unsaid");
     assert!(voided > 200 || one.is_some(), "{voided} voids were executed");
-    let telling = found > 5_000 && missed > 100;
-    assert!(telling || one.is_some(), "{found} stale reads found all that they had to, {missed} did not");
+    let is_significant = found > 5_000 && missed > 100;
+    assert!(
+        is_significant || one.is_some(),
+        "{found} stale reads found all that they had to, {missed} did not"
+    );
 }

@@ -21,7 +21,7 @@ use crate::kv::{
 use crate::wire::turn::RANGES_MAX;
 
 /// The limit of the exponential backoff between attempts that get no turn.
-const PAUSE_MAX: Duration = Duration::from_millis(64);
+const BACKOFF_MAX: Duration = Duration::from_millis(64);
 
 /// A commit is sent only while at least a fifth of the deadline, or this much, is left.
 const COMMIT_MARGIN_MAX: Duration = Duration::from_secs(1);
@@ -35,17 +35,17 @@ pub struct Attempt {
     clerk: Clerk,
     /// The prefix of this handle's keys.
     prefix: Bytes,
-    budget: Budget,
+    budget: TimeBudget,
     /// Each read asks a quorum.
     confirms_reads: bool,
-    notes: Arc<Mutex<Notes>>,
+    notes: Arc<Mutex<AttemptState>>,
     /// Serializes reads: each read carries the results of all earlier ones as conditions.
     reads: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// The time that one call of [`Clerk::transact`] has for all its attempts.
 #[derive(Clone, Copy, Debug)]
-struct Budget {
+struct TimeBudget {
     deadline: Countdown,
     /// The duration of this call's slowest commit.
     slowest: Duration,
@@ -53,7 +53,7 @@ struct Budget {
     was_contended: bool,
 }
 
-impl Budget {
+impl TimeBudget {
     /// The deadline for the next request. Fails if too little time is left for a commit, whose outcome would then be unknown.
     fn left(&self) -> Result<Duration> {
         let least = (self.deadline.length() / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
@@ -67,10 +67,10 @@ impl Budget {
 
 /// An attempt's read set and write set.
 #[derive(Debug, Default)]
-struct Notes {
+struct AttemptState {
     read: BTreeMap<Bytes, Option<Versioned>>,
     /// The conditions on scanned ranges.
-    stretches: Vec<Condition>,
+    range_conditions: Vec<Condition>,
     /// The caller's own conditions.
     required: Vec<Condition>,
     written: WriteSet,
@@ -86,12 +86,12 @@ struct Notes {
     is_unanswered: bool,
 }
 
-impl Notes {
+impl AttemptState {
     fn conditions(&self) -> Vec<Condition> {
         let version = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.version);
         let keys =
             self.read.iter().map(|(key, found)| Condition::At { key: key.clone(), version: version(found) });
-        keys.chain(self.stretches.iter().cloned()).collect()
+        keys.chain(self.range_conditions.iter().cloned()).collect()
     }
 
     /// The transaction to commit. `None`: a conflict is already known. The caller's conditions come last: they may depend on
@@ -111,7 +111,7 @@ impl Notes {
         let mut known = BTreeSet::new();
         *keys =
             own.chain(std::mem::take(keys)).filter(|key| known.insert(key.clone())).take(PARTS_MAX).collect();
-        let scanned = self.stretches.iter().filter_map(|condition| match condition {
+        let scanned = self.range_conditions.iter().filter_map(|condition| match condition {
             Condition::Count { keys, .. } => Some(keys.clone()),
             Condition::At { .. } | Condition::Present { .. } | Condition::Holds { .. } => None,
         });
@@ -135,7 +135,7 @@ impl Notes {
 
     /// Which of the caller's conditions is the commit's condition number `condition`. `None`: it is that of a read.
     fn required_at(&self, condition: usize) -> Option<usize> {
-        condition.checked_sub(self.read.len() + self.stretches.len())
+        condition.checked_sub(self.read.len() + self.range_conditions.len())
     }
 
     /// Whether the value of `key` follows from this attempt's earlier reads and writes.
@@ -183,7 +183,7 @@ impl Attempt {
     /// # Errors
     /// As [`get`](Self::get). [`Error::TooLarge`]: the range holds more than that.
     pub async fn range(&self, mut keys: Keys) -> Result<Vec<Pair>> {
-        keys.put_behind(&self.prefix);
+        keys.prepend_prefix(&self.prefix);
         let _in_turn = self.reads.lock().await;
         let scan = Scan { keys: keys.clone(), after: None, limit: COUNTED_MAX };
         let (index, page) = match self.select(Wanted::Page(scan)).await? {
@@ -191,14 +191,18 @@ impl Attempt {
             (_, other) => return Err(unexpected(&other)),
         };
         if page.more {
-            let words = format!(
+            let message = format!(
                 "more than {COUNTED_MAX} pairs, or 1 MiB of them, cannot be read in a transaction at once"
             );
-            return Err(Error::TooLarge(words));
+            return Err(Error::TooLarge(message));
         }
         let count = u32::try_from(page.pairs.len()).unwrap_or(u32::MAX);
         let mut notes = self.notes();
-        notes.stretches.push(Condition::Count { keys: keys.clone(), pairs: count..=count, since: index });
+        notes.range_conditions.push(Condition::Count {
+            keys: keys.clone(),
+            pairs: count..=count,
+            since: index,
+        });
         let own = notes.written.keys().filter(|key| keys.contains(key)).map(|key| (key.clone(), None));
         let stored = page
             .pairs
@@ -216,7 +220,7 @@ impl Attempt {
     /// Commits the attempt only if `condition` is met, such as [`Lock::held`](crate::Lock::held). Otherwise the call ends with
     /// [`Error::Unmet`], and is not retried. The condition is tested before the attempt's own writes.
     pub fn when(&self, mut condition: Condition) {
-        condition.put_behind(&self.prefix);
+        condition.prepend_prefix(&self.prefix);
         self.notes().required.push(condition);
     }
 
@@ -281,13 +285,13 @@ impl Attempt {
     }
 
     fn write(&self, mut steps: Transaction) {
-        steps.put_behind(&self.prefix);
+        steps.prepend_prefix(&self.prefix);
         steps.parts().1.iter().for_each(|step| self.notes().written.push(step.clone()));
     }
 
     /// As `write`, for one push under `prefix`.
     fn write_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
-        push.put_behind(&self.prefix);
+        push.prepend_prefix(&self.prefix);
         let written = &mut self.notes().written;
         push.parts().1.iter().for_each(|step| written.push(step.clone()));
         written.last_pushed(prefix)
@@ -346,7 +350,7 @@ impl Attempt {
         }
     }
 
-    fn notes(&self) -> MutexGuard<'_, Notes> {
+    fn notes(&self) -> MutexGuard<'_, AttemptState> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -393,7 +397,7 @@ impl Clerk {
         E: From<Error>,
         F: Future<Output = Result<T, E>>,
     {
-        let mut budget = Budget {
+        let mut budget = TimeBudget {
             deadline: Countdown::start(self.deadline),
             slowest: Duration::ZERO,
             was_contended: false,
@@ -404,8 +408,10 @@ impl Clerk {
         let (mut granted, mut confirms_reads) = (BTreeMap::new(), false);
         let mut bound = clerk.with_one_cluster();
         loop {
-            let (notes, begun) =
-                (Notes { granted: std::mem::take(&mut granted), ..Notes::default() }, Instant::now());
+            let (notes, begun) = (
+                AttemptState { granted: std::mem::take(&mut granted), ..AttemptState::default() },
+                Instant::now(),
+            );
             let (notes, reads, prefix) = (Arc::new(Mutex::new(notes)), Arc::default(), self.prefix.clone());
             let attempt = Attempt { clerk: bound.clone(), prefix, budget, confirms_reads, notes, reads };
             let result = body(attempt.clone()).await;
@@ -461,7 +467,7 @@ impl Clerk {
                 // Jitter, so that conflicting clients do not all retry at once.
                 let wait = pause.mul_f64((random() % 1_000) as f64 / 1_000.0);
                 tokio::time::sleep(wait.min(budget.left()?)).await;
-                pause = PAUSE_MAX.min(pause * 2);
+                pause = BACKOFF_MAX.min(pause * 2);
             }
             budget.left()?;
         }

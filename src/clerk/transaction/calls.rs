@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
-use crate::clerk::machine::{CallId, Machine};
+use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
 use crate::clerk::{Clerk, Pending, Reads, unexpected};
 use crate::kv::{
@@ -38,7 +38,7 @@ impl Clerk {
     /// As [`put`](Self::put). An unmet condition is not an error. [`Error::Undone`]: a step failed, and the transaction was
     /// aborted. [`Error::Unsupported`]: some members are too old.
     pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
-        self.commit_by(Machine::transact, transaction).await
+        self.commit_by(ClientMachine::transact, transaction).await
     }
 
     /// As [`commit`](Self::commit), but an unmet condition is an error. Returns the version of the keys that it stores.
@@ -76,7 +76,7 @@ impl Clerk {
     /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal
     /// replaces it.
     pub(in crate::clerk) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
-        self.resolving(Duration::ZERO).commit_by(Machine::renew, self.of_lease(transaction)).await
+        self.resolving(Duration::ZERO).commit_by(ClientMachine::renew, self.of_lease(transaction)).await
     }
 
     /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
@@ -86,13 +86,13 @@ impl Clerk {
 
     pub(in crate::clerk) async fn commit_by(
         &self,
-        begin: impl FnOnce(&mut Machine, Duration, Duration, Transaction) -> CallId,
+        begin: impl FnOnce(&mut ClientMachine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
     ) -> Result<Transacted> {
         if !self.prefix.is_empty() {
             // An empty key is refused also where the prefix would hide that.
             transaction.check_parts(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
-            transaction.put_behind(&self.prefix);
+            transaction.prepend_prefix(&self.prefix);
         }
         transaction.check(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
         let begun = self.begin(|machine, now, deadline| begin(machine, now, deadline, transaction));
@@ -212,9 +212,9 @@ impl Pending {
 /// Refuses a read that would not fit into a request.
 pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()> {
     if keys > PARTS_MAX || bytes > REQUEST_MAX {
-        let words =
+        let message =
             format!("more than {PARTS_MAX} keys, or {REQUEST_MAX} bytes of them, cannot be read at once");
-        return Err(Error::TooLarge(words));
+        return Err(Error::TooLarge(message));
     }
     Ok(())
 }

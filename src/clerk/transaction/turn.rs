@@ -89,8 +89,8 @@ impl Clerk {
             keys: keys.iter().take(PARTS_MAX).cloned().map(WantedKey).collect(),
             ranges: ranges.iter().take(RANGES_MAX).cloned().collect(),
         };
-        cover.keys.iter_mut().for_each(|key| key.0.put_behind(&self.prefix));
-        cover.ranges.iter_mut().for_each(|range| range.put_behind(&self.prefix));
+        cover.keys.iter_mut().for_each(|key| key.0.prepend_prefix(&self.prefix));
+        cover.ranges.iter_mut().for_each(|range| range.prepend_prefix(&self.prefix));
         while cover.memory() > COVER_BYTES_MAX {
             cover.keys.truncate(cover.keys.len() / 2);
             cover.ranges.truncate(cover.ranges.len() / 2);

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use imbl::OrdMap;
 
-use crate::kv::{Changed, Keys, Through, Versioned, WatchRequest, WatchResponse};
+use crate::kv::{KeyChange, Keys, LoadedThrough, Versioned, WatchRequest, WatchResponse};
 
 /// A consistent snapshot of some keys at one log index. Cheap to clone.
 #[derive(Clone, Debug, Default)]
@@ -92,7 +92,7 @@ impl View {
         self.pairs.is_empty()
     }
 
-    fn apply(&mut self, changed: Changed) -> Change {
+    fn apply(&mut self, changed: KeyChange) -> Change {
         let change = Change::from(changed);
         let before = match &change.now {
             Some(now) => self.pairs.insert(change.key.clone(), now.clone()),
@@ -102,8 +102,8 @@ impl View {
     }
 }
 
-impl From<Changed> for Change {
-    fn from(Changed { index, key, value, expired }: Changed) -> Self {
+impl From<KeyChange> for Change {
+    fn from(KeyChange { index, key, value, expired }: KeyChange) -> Self {
         Self { key, before: None, now: value.map(|value| Versioned { value, version: index }), expired }
     }
 }
@@ -120,7 +120,7 @@ pub struct Cursor {
 impl Cursor {
     /// The next request.
     pub fn question(&self, wait_ms: u32) -> WatchRequest {
-        WatchRequest { keys: self.keys.clone(), after: self.after, through: Through::All, wait_ms }
+        WatchRequest { keys: self.keys.clone(), after: self.after, through: LoadedThrough::All, wait_ms }
     }
 
     /// Continues after the index `until` of another cluster's log, and returns the gap.
@@ -129,12 +129,12 @@ impl Cursor {
     }
 
     /// Advances the cursor by a response, and returns its events.
-    pub fn take(&mut self, followed: WatchResponse) -> Vec<Event> {
+    pub fn take(&mut self, response: WatchResponse) -> Vec<Event> {
         let mut events = Vec::new();
-        if followed.after != self.after {
-            events.push(Event::Gap { after: self.after, until: followed.after });
+        if response.after != self.after {
+            events.push(Event::Gap { after: self.after, until: response.after });
         }
-        for changed in followed.changes {
+        for changed in response.changes {
             match events.last_mut() {
                 Some(Event::Changes { index, changes }) if *index == changed.index => {
                     changes.push(changed.into())
@@ -144,7 +144,7 @@ impl Cursor {
                 }
             }
         }
-        self.after = followed.index;
+        self.after = response.index;
         events
     }
 }
@@ -154,34 +154,34 @@ impl Cursor {
 pub struct MirrorState {
     keys: Keys,
     shown: View,
-    was_whole: bool,
+    was_loaded: bool,
     /// A copy that replaces `shown` once it is complete, and how far it is loaded.
-    loading: Option<(View, Through)>,
+    loading: Option<(View, LoadedThrough)>,
     /// How often loading has restarted since the copy was last complete.
-    setbacks: u32,
+    load_restarts: u32,
     /// The undelivered changes. Bounded by the keys of the two views, however slow the reader is.
-    untold: BTreeMap<Bytes, Change>,
+    undelivered: BTreeMap<Bytes, Change>,
     /// The log index of the first undelivered change. `merged` is set if later entries added more.
-    first_untold: Option<u64>,
+    first_undelivered: Option<u64>,
     merged: bool,
     /// The reader has taken a view with undelivered changes, and must get an update even if they are reverted.
-    has_glimpsed: bool,
+    has_viewed_undelivered: bool,
 }
 
 impl MirrorState {
     /// An empty copy that is yet to be loaded.
     pub fn new(keys: Keys) -> Self {
-        let (shown, loading) = (View::default(), Some((View::default(), Through::Nothing)));
+        let (shown, loading) = (View::default(), Some((View::default(), LoadedThrough::Nothing)));
         Self {
             keys,
             shown,
             loading,
-            was_whole: false,
-            setbacks: 0,
-            untold: BTreeMap::new(),
-            first_untold: None,
+            was_loaded: false,
+            load_restarts: 0,
+            undelivered: BTreeMap::new(),
+            first_undelivered: None,
             merged: false,
-            has_glimpsed: false,
+            has_viewed_undelivered: false,
         }
     }
 
@@ -192,7 +192,7 @@ impl MirrorState {
 
     /// As `view`, for a reader that relies on the copy until the next update.
     pub fn take_view(&mut self) -> View {
-        self.has_glimpsed |= !self.untold.is_empty();
+        self.has_viewed_undelivered |= !self.undelivered.is_empty();
         self.shown.clone()
     }
 
@@ -203,12 +203,12 @@ impl MirrorState {
 
     /// Starts loading a new copy, from another cluster. The old copy is shown until the new one is complete.
     pub fn reload(&mut self) {
-        self.loading = Some((View::default(), Through::Nothing));
+        self.loading = Some((View::default(), LoadedThrough::Nothing));
     }
 
     /// How often the map has changed faster than the copy was loaded.
     pub fn setbacks(&self) -> u32 {
-        self.setbacks
+        self.load_restarts
     }
 
     /// The next request.
@@ -218,52 +218,52 @@ impl MirrorState {
             Some((view, through)) => {
                 WatchRequest { keys, after: view.index, through: through.clone(), wait_ms: 0 }
             }
-            None => WatchRequest { keys, after: self.shown.index, through: Through::All, wait_ms },
+            None => WatchRequest { keys, after: self.shown.index, through: LoadedThrough::All, wait_ms },
         }
     }
 
     /// Applies a response, unless another response to the same request came first.
-    pub fn take(&mut self, asked: &WatchRequest, followed: WatchResponse) {
-        if *asked != self.question(asked.wait_ms) {
+    pub fn take(&mut self, request: &WatchRequest, response: WatchResponse) {
+        if *request != self.question(request.wait_ms) {
             return;
         }
-        if asked.through != Through::Nothing && followed.after != asked.after {
+        if request.through != LoadedThrough::Nothing && response.after != request.after {
             sometimes!("a follower loaded its copy again");
-            self.setbacks += u32::from(self.is_loading());
-            self.loading = Some((View::default(), Through::Nothing));
+            self.load_restarts += u32::from(self.is_loading());
+            self.loading = Some((View::default(), LoadedThrough::Nothing));
         } else if let Some((view, through)) = self.loading.take() {
-            self.load(view, through, followed);
+            self.load(view, through, response);
         } else {
-            self.shown.index = followed.index;
-            for changed in followed.changes {
-                self.merged |= *self.first_untold.get_or_insert(changed.index) != changed.index;
+            self.shown.index = response.index;
+            for changed in response.changes {
+                self.merged |= *self.first_undelivered.get_or_insert(changed.index) != changed.index;
                 let change = self.shown.apply(changed);
                 self.note(change);
             }
         }
     }
 
-    fn load(&mut self, mut view: View, mut through: Through, followed: WatchResponse) {
-        view.index = followed.index;
-        followed.changes.into_iter().for_each(|changed| _ = view.apply(changed));
-        if let Some(page) = followed.page {
+    fn load(&mut self, mut view: View, mut through: LoadedThrough, response: WatchResponse) {
+        view.index = response.index;
+        response.changes.into_iter().for_each(|changed| _ = view.apply(changed));
+        if let Some(page) = response.page {
             let last = page.pairs.last().filter(|_| page.more);
-            through = last.map_or(Through::All, |pair| Through::Key(pair.key.clone()));
+            through = last.map_or(LoadedThrough::All, |pair| LoadedThrough::Key(pair.key.clone()));
             for pair in page.pairs {
                 view.pairs.insert(pair.key, Versioned { value: pair.value, version: pair.version });
             }
         }
         match through {
-            Through::All => self.show(view),
-            Through::Nothing | Through::Key(_) => self.loading = Some((view, through)),
+            LoadedThrough::All => self.show(view),
+            LoadedThrough::Nothing | LoadedThrough::Key(_) => self.loading = Some((view, through)),
         }
     }
 
     fn show(&mut self, new: View) {
         let old = std::mem::replace(&mut self.shown, new.clone());
-        self.setbacks = 0;
+        self.load_restarts = 0;
         // The initial load is not reported as an update.
-        if !std::mem::replace(&mut self.was_whole, true) {
+        if !std::mem::replace(&mut self.was_loaded, true) {
             return;
         }
         let came = new.pairs.keys().filter(|key| old.get(key).is_none());
@@ -275,21 +275,21 @@ impl MirrorState {
     }
 
     fn note(&mut self, mut change: Change) {
-        if let Some(earlier) = self.untold.remove(&change.key) {
+        if let Some(earlier) = self.undelivered.remove(&change.key) {
             change.before = earlier.before;
         }
         if change.before != change.now {
-            self.untold.insert(change.key.clone(), change);
+            self.undelivered.insert(change.key.clone(), change);
         }
     }
 
     /// The changes since the previous call, if there are any.
     pub fn update(&mut self) -> Option<Update> {
-        if !std::mem::take(&mut self.has_glimpsed) && self.untold.is_empty() {
+        if !std::mem::take(&mut self.has_viewed_undelivered) && self.undelivered.is_empty() {
             return None;
         }
-        self.first_untold = None;
-        let changes = std::mem::take(&mut self.untold).into_values().collect();
+        self.first_undelivered = None;
+        let changes = std::mem::take(&mut self.undelivered).into_values().collect();
         Some(Update { index: self.shown.index, changes, merged: std::mem::take(&mut self.merged) })
     }
 }

@@ -11,9 +11,9 @@ use crate::clerk::fork::ProcessBound;
 
 /// A task that is aborted when this is dropped.
 #[derive(Debug)]
-pub(in crate::clerk) struct Task(pub(in crate::clerk) JoinHandle<()>);
+pub(in crate::clerk) struct AbortOnDrop(pub(in crate::clerk) JoinHandle<()>);
 
-impl Drop for Task {
+impl Drop for AbortOnDrop {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -21,15 +21,15 @@ impl Drop for Task {
 
 /// What the task of a watch or a mirror delivers. Ends after the first error, and with its client.
 #[derive(Debug)]
-pub(super) struct Feed<T> {
+pub(super) struct TaskFeed<T> {
     pub(super) clerk: Clerk,
-    source: ProcessBound<(mpsc::Receiver<Result<T>>, Task)>,
+    source: ProcessBound<(mpsc::Receiver<Result<T>>, AbortOnDrop)>,
     has_failed: bool,
 }
 
-impl<T> Feed<T> {
+impl<T> TaskFeed<T> {
     pub(super) fn new(clerk: Clerk, receiver: mpsc::Receiver<Result<T>>, task: JoinHandle<()>) -> Self {
-        Self { clerk, source: ProcessBound::new((receiver, Task(task))), has_failed: false }
+        Self { clerk, source: ProcessBound::new((receiver, AbortOnDrop(task))), has_failed: false }
     }
 
     /// The next item of a stream. `take` yields one if there is any, and gets each delivery of the task.

@@ -9,43 +9,43 @@ use futures_core::Stream;
 use tokio::sync::mpsc;
 
 use super::cursor::{MirrorState, Update, View};
-use super::feed::Feed;
-use super::poll::WAIT_MS;
+use super::feed::TaskFeed;
+use super::poll::LONG_POLL_WAIT_MS;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::{Clerk, Reads};
 use crate::kv::{Keys, WatchRequest, WatchResponse};
 
 /// The limit on restarts of the initial load, which happen when more changes between two pages than the members' history holds.
-const SETBACKS_MAX: u32 = 3;
+const LOAD_RESTARTS_MAX: u32 = 3;
 /// Between two polls for whether the log has reached an index.
-const PAUSE: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A local copy of some keys that stays up to date until it is dropped: see [`Clerk::mirror`]. Lag never makes it fail.
 #[derive(Debug)]
 pub struct Mirror {
     clerk: Clerk,
-    state: Arc<State>,
+    state: Arc<SharedMirror>,
     /// Signals a possible update, or the error that ended the mirror.
-    news: Feed<()>,
+    updates: TaskFeed<()>,
 }
 
 #[derive(Debug)]
-struct State(Mutex<Mirrored>);
+struct SharedMirror(Mutex<MirrorCopy>);
 
 #[derive(Debug)]
-struct Mirrored {
+struct MirrorCopy {
     replica: MirrorState,
     /// When a member last confirmed that the copy is current.
     confirmed: Duration,
     /// The client's count of cluster changes that the mirror's requests belong to.
-    asks: u64,
-    /// The client's count of cluster changes that the visible view belongs to: below `asks` while a new cluster's copy loads.
-    shows: u64,
+    request_cluster: u64,
+    /// The client's count of cluster changes that the visible view belongs to: below `request_cluster` while a new cluster's copy loads.
+    view_cluster: u64,
 }
 
-impl State {
-    fn lock(&self) -> MutexGuard<'_, Mirrored> {
+impl SharedMirror {
+    fn lock(&self) -> MutexGuard<'_, MirrorCopy> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -56,44 +56,44 @@ impl State {
     /// The next request, and a handle that is bound to the cluster it is meant for.
     fn question(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
         let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
-        if changes > copy.asks {
-            copy.asks = changes;
+        if changes > copy.request_cluster {
+            copy.request_cluster = changes;
             copy.replica.reload();
         }
-        (copy.replica.question(wait_ms), clerk.bound_to(copy.asks))
+        (copy.replica.question(wait_ms), clerk.bound_to(copy.request_cluster))
     }
 
-    fn take(&self, bound: &Clerk, asked: &WatchRequest, followed: WatchResponse) {
+    fn take(&self, bound: &Clerk, request: &WatchRequest, response: WatchResponse) {
         let (changes, mut copy) = (bound.cluster_changes(), self.lock());
-        if changes != copy.asks {
+        if changes != copy.request_cluster {
             return;
         }
-        let confirmed = if followed.may_be_cut_short() { copy.confirmed } else { clock::now() };
-        copy.replica.take(asked, followed);
+        let confirmed = if response.may_be_cut_short() { copy.confirmed } else { clock::now() };
+        copy.replica.take(request, response);
         if !copy.replica.is_loading() {
-            (copy.confirmed, copy.shows) = (confirmed, changes);
+            (copy.confirmed, copy.view_cluster) = (confirmed, changes);
         }
     }
 
     /// Polls once, without waiting for changes.
     async fn step(&self, clerk: &Clerk) -> Result<()> {
-        let (asked, bound) = self.question(clerk, 0);
-        match bound.ask_follow(asked.clone()).await {
+        let (request, bound) = self.question(clerk, 0);
+        match bound.ask_follow(request.clone()).await {
             Err(error) if clerk.outlives(&error) => {}
-            followed => self.take(&bound, &asked, followed?),
+            response => self.take(&bound, &request, response?),
         }
         Ok(())
     }
 
-    async fn keep_up(self: Arc<Self>, clerk: Clerk, news: mpsc::Sender<Result<()>>) {
+    async fn keep_up(self: Arc<Self>, clerk: Clerk, updates: mpsc::Sender<Result<()>>) {
         loop {
-            let (asked, bound) = self.question(&clerk, WAIT_MS);
-            match bound.keep_asking(&asked).await {
-                Ok(followed) => self.take(&bound, &asked, followed),
+            let (request, bound) = self.question(&clerk, LONG_POLL_WAIT_MS);
+            match bound.keep_asking(&request).await {
+                Ok(response) => self.take(&bound, &request, response),
                 Err(error) if clerk.outlives(&error) => {}
-                Err(error) => return drop(news.send(Err(error)).await),
+                Err(error) => return drop(updates.send(Err(error)).await),
             }
-            let _told_already = news.try_send(Ok(()));
+            let _told_already = updates.try_send(Ok(()));
         }
     }
 }
@@ -117,17 +117,22 @@ impl Clerk {
     /// As [`watch`](Self::watch); the deadline applies to each page. [`Error::Busy`]: the map changes faster than it loads.
     pub async fn mirror(&self, keys: Keys) -> Result<Mirror> {
         let (replica, changes) = (MirrorState::new(keys), self.cluster_changes());
-        let copy = Mirrored { replica, confirmed: clock::now(), asks: changes, shows: changes };
-        let state = Arc::new(State(Mutex::new(copy)));
+        let copy =
+            MirrorCopy { replica, confirmed: clock::now(), request_cluster: changes, view_cluster: changes };
+        let state = Arc::new(SharedMirror(Mutex::new(copy)));
         while state.replica(|replica| replica.is_loading()) {
-            if state.replica(|replica| replica.setbacks()) >= SETBACKS_MAX {
+            if state.replica(|replica| replica.setbacks()) >= LOAD_RESTARTS_MAX {
                 return Err(Error::Busy("the map changes faster than these keys are loaded: mirror fewer"));
             }
             state.step(self).await?;
         }
-        let (sender, news) = mpsc::channel(1);
+        let (sender, updates) = mpsc::channel(1);
         let task = tokio::spawn(state.clone().keep_up(self.clone(), sender));
-        Ok(Mirror { clerk: self.with_reads(Reads::Newest), state, news: Feed::new(self.clone(), news, task) })
+        Ok(Mirror {
+            clerk: self.with_reads(Reads::Newest),
+            state,
+            updates: TaskFeed::new(self.clone(), updates, task),
+        })
     }
 }
 
@@ -147,7 +152,7 @@ impl Mirror {
     /// As [`Watch::next`](crate::Watch::next).
     pub async fn changed(&mut self) -> Result<Update> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
-        next.await.unwrap_or_else(|| Err(self.news.why_ended()))
+        next.await.unwrap_or_else(|| Err(self.updates.why_ended()))
     }
 
     /// Waits until the view includes everything up to `index`, such as the version of the caller's own write.
@@ -158,13 +163,13 @@ impl Mirror {
         self.clerk.check_usable()?;
         let is_behind = || {
             let (changes, copy) = (self.clerk.cluster_changes(), self.state.lock());
-            copy.shows < changes || copy.replica.view().index() < index
+            copy.view_cluster < changes || copy.replica.view().index() < index
         };
         let catch_up = async {
             while is_behind() {
                 self.state.step(&self.clerk).await?;
                 if is_behind() {
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(POLL_INTERVAL).await;
                 }
             }
             Ok(())
@@ -187,7 +192,7 @@ impl Stream for Mirror {
     type Item = Result<Update>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { state, news, .. } = self.get_mut();
-        news.poll_next(context, |_| state.replica(MirrorState::update))
+        let Self { state, updates, .. } = self.get_mut();
+        updates.poll_next(context, |_| state.replica(MirrorState::update))
     }
 }

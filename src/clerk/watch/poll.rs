@@ -9,29 +9,29 @@ use crate::kv::{WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Query};
 
 /// The wait of a long poll: how long a member may wait for a change before it responds that there was none.
-pub(in crate::clerk) const WAIT_MS: u32 = 5_000;
+pub(in crate::clerk) const LONG_POLL_WAIT_MS: u32 = 5_000;
 
 /// A long poll's time beyond its wait. After a silent member is abandoned, the next one starts the full wait again.
 const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Between a failed request and its retry.
-pub(in crate::clerk) const PAUSE: Duration = Duration::from_millis(100);
+pub(in crate::clerk) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// An upper bound on the keys that one entry changes by its steps, by clearing a range, and by expiry.
 const CHANGED_BY_ENTRY_MAX: usize = 4_096;
 
 impl Clerk {
     pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
-        let followed = self.followed(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
+        let response = self.followed(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
         // A member reports such a gap for an entry whose changes do not fit into one response.
         let may_be_long =
-            followed.after > watch.after && followed.after == followed.index && followed.page.is_none();
+            response.after > watch.after && response.after == response.index && response.page.is_none();
         if !may_be_long {
-            return Ok(followed);
+            return Ok(response);
         }
         match self.entry_in_parts(&watch).await {
-            Ok(entry) => Ok(entry.unwrap_or(followed)),
-            Err(Error::Unsupported(_)) => Ok(followed),
+            Ok(entry) => Ok(entry.unwrap_or(response)),
+            Err(Error::Unsupported(_)) => Ok(response),
             Err(error) => Err(error),
         }
     }
@@ -56,24 +56,24 @@ impl Clerk {
 
     async fn followed(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
         match self.read(query, reads).await? {
-            Answer::WatchResponse(followed) => Ok(*followed),
+            Answer::WatchResponse(response) => Ok(*response),
             other => Err(unexpected(&other)),
         }
     }
 
     /// Retries until there is a response or a permanent error. A long outage is logged once.
     pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
-        let patient = self.with_own_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
+        let long_polling = self.with_own_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
         let mut warn_at = Some(clock::now() + POLL_TIMEOUT);
         loop {
-            match patient.ask_follow(watch.clone()).await {
+            match long_polling.ask_follow(watch.clone()).await {
                 Err(error) if !self.is_final(&error) => match warn_at.take_if(|at| *at <= clock::now()) {
                     Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
                     None => tracing::debug!(%error, "cannot poll for changes"),
                 },
                 ended => return ended,
             }
-            tokio::time::sleep(PAUSE).await;
+            tokio::time::sleep(RETRY_PAUSE).await;
         }
     }
 
@@ -83,7 +83,7 @@ impl Clerk {
             let bound = self.with_one_cluster().with_deadline(POLL_TIMEOUT);
             match bound.index(Reads::Newest).await {
                 Err(error) if self.outlives(&error) || !self.is_final(&error) => {
-                    tokio::time::sleep(PAUSE).await
+                    tokio::time::sleep(RETRY_PAUSE).await
                 }
                 index => return index.map(|index| (bound, index)),
             }
@@ -92,7 +92,7 @@ impl Clerk {
 
     /// Returns when one of these keys may have changed.
     pub(in crate::clerk) async fn changes_after(&self, mut cursor: Cursor) -> Result<()> {
-        while cursor.take(self.keep_asking(&cursor.question(WAIT_MS)).await?).is_empty() {}
+        while cursor.take(self.keep_asking(&cursor.question(LONG_POLL_WAIT_MS)).await?).is_empty() {}
         Ok(())
     }
 }

@@ -8,14 +8,14 @@ use futures_core::Stream;
 use tokio::sync::{Notify, mpsc};
 
 use super::cursor::{Cursor, Event};
-use super::feed::Feed;
-use super::poll::{PAUSE, WAIT_MS};
+use super::feed::TaskFeed;
+use super::poll::{LONG_POLL_WAIT_MS, RETRY_PAUSE};
 use crate::clerk::Clerk;
 use crate::clerk::error::Result;
 use crate::kv::{Keys, WatchResponse};
 
 /// Responses buffered for a slow reader, of at most 2 MiB each. Beyond that, the members' history is the buffer.
-const AHEAD: usize = 8;
+const BUFFERED_RESPONSES: usize = 8;
 
 /// A stream of all changes of some keys, in log order: see [`Clerk::watch`]. Dropping it ends the watch.
 #[derive(Debug)]
@@ -24,7 +24,7 @@ pub struct Watch {
     /// All changes up to this index were delivered, or are in `events`.
     reached: u64,
     /// The events of each response, and the index at which it ends.
-    answers: Feed<(Vec<Event>, u64)>,
+    deliveries: TaskFeed<(Vec<Event>, u64)>,
     /// Makes the task deliver a response without waiting for a change.
     hurry: Arc<Notify>,
 }
@@ -54,18 +54,18 @@ impl Clerk {
         let now = bound.index(self.reads).await?;
         let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
         let events = cursor.take(bound.ask_follow(cursor.question(0)).await?).into_iter();
-        let (sender, answers) = mpsc::channel(AHEAD);
+        let (sender, deliveries) = mpsc::channel(BUFFERED_RESPONSES);
         let (reached, hurry) = (cursor.after, Arc::new(Notify::new()));
         let (clerk, hurried) = (self.clone(), hurry.clone());
         let task = tokio::spawn(async move {
             loop {
-                let (followed, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
-                let events = match followed {
+                let (response, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
+                let events = match response {
                     Err(error) if clerk.outlives(&error) => clerk.new_cluster().await.map(|(new, index)| {
                         bound = new;
                         vec![cursor.restart(index)]
                     }),
-                    followed => followed.map(|followed| cursor.take(followed)),
+                    response => response.map(|response| cursor.take(response)),
                 };
                 let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
                 let delivery = events.map(|events| (events, cursor.after));
@@ -74,23 +74,24 @@ impl Clerk {
                 }
             }
         });
-        Ok(Watch { events, reached, answers: Feed::new(self.clone(), answers, task), hurry })
+        Ok(Watch { events, reached, deliveries: TaskFeed::new(self.clone(), deliveries, task), hurry })
     }
 
     /// One long poll, which `hurry` cuts short. Also returns whether it did.
     async fn poll_changes(&self, cursor: &Cursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
-        let (patient, hasty) = (cursor.question(WAIT_MS), cursor.question(0));
-        let mut long_poll = pin!(self.keep_asking(&patient));
+        let (long_request, immediate_request) = (cursor.question(LONG_POLL_WAIT_MS), cursor.question(0));
+        let mut long_poll = pin!(self.keep_asking(&long_request));
         tokio::select! {
-            followed = &mut long_poll => return (followed, false),
+            response = &mut long_poll => return (response, false),
             () = hurry.notified() => {}
         }
         // A waiting request outlasts the member's history of other keys. So only the long poll can prove a gap.
-        let at_once =
-            async { self.ask_follow(hasty).await.ok().filter(|followed| followed.after == cursor.after) };
+        let at_once = async {
+            self.ask_follow(immediate_request).await.ok().filter(|response| response.after == cursor.after)
+        };
         tokio::select! {
-            followed = long_poll => (followed, true),
-            Some(followed) = Box::pin(at_once) => (Ok(followed), true),
+            response = long_poll => (response, true),
+            Some(response) = Box::pin(at_once) => (Ok(response), true),
         }
     }
 }
@@ -103,7 +104,7 @@ impl Watch {
     /// refuse its certificate ([`Error::NotConnected`]). An outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
-        next.await.unwrap_or_else(|| Err(self.answers.why_ended()))
+        next.await.unwrap_or_else(|| Err(self.deliveries.why_ended()))
     }
 
     /// As [`next`](Self::next), but returns `None` once all changes up to the log index `index` were delivered. Later changes
@@ -114,7 +115,7 @@ impl Watch {
     pub async fn next_until(&mut self, index: u64) -> Result<Option<Event>> {
         let mut asked_at = None;
         loop {
-            self.answers.clerk.check_usable()?;
+            self.deliveries.clerk.check_usable()?;
             match self.events.as_slice().first() {
                 Some(Event::Changes { index: next, .. }) if *next > index => return Ok(None),
                 Some(Event::Changes { .. } | Event::Gap { .. }) => return Ok(self.events.next()),
@@ -123,12 +124,12 @@ impl Watch {
             }
             // The member that answered is behind, or the log is not that long yet.
             if asked_at.replace(self.reached) == Some(self.reached) {
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
             }
             self.hurry.notify_one();
             let delivery =
-                std::future::poll_fn(|context| self.answers.poll_next(context, |delivered| delivered));
-            let (events, reached) = delivery.await.unwrap_or_else(|| Err(self.answers.why_ended()))?;
+                std::future::poll_fn(|context| self.deliveries.poll_next(context, |delivered| delivered));
+            let (events, reached) = delivery.await.unwrap_or_else(|| Err(self.deliveries.why_ended()))?;
             (self.events, self.reached) = (events.into_iter(), reached);
         }
     }
@@ -139,8 +140,8 @@ impl Stream for Watch {
     type Item = Result<Event>;
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let Self { events, reached, answers, .. } = self.get_mut();
-        answers.poll_next(context, |delivered| {
+        let Self { events, reached, deliveries, .. } = self.get_mut();
+        deliveries.poll_next(context, |delivered| {
             if let Some((delivered, index)) = delivered {
                 (*events, *reached) = (delivered.into_iter(), index);
             }

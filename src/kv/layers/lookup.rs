@@ -6,17 +6,17 @@ use raftmap_storage::table::{self, Access, Part, Table};
 
 use super::{Layers, ReadResult};
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::store::footprint::PAIR_BYTES;
-use crate::kv::store::page::Page;
+use crate::kv::store::footprint::PAIR_FOOTPRINT_BYTES;
+use crate::kv::store::page::StoredPage;
 use crate::kv::store::pairs::Versioned;
 
 /// A pair in some layer. Its value is read only when it is needed.
-pub(in crate::kv) enum Found<'a> {
-    InTree(&'a Page, StoredPair<'a>),
+pub(in crate::kv) enum FoundPair<'a> {
+    InTree(&'a StoredPage, StoredPair<'a>),
     InTable(&'a Table, table::Found, Access),
 }
 
-impl<'a> Found<'a> {
+impl<'a> FoundPair<'a> {
     pub(in crate::kv) fn version(&self) -> u64 {
         match self {
             Self::InTree(_, pair) => pair.version,
@@ -49,13 +49,13 @@ impl<'a> Found<'a> {
 
 impl Layers {
     /// The pair of a key that has none in the newest layer.
-    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<Found<'_>>> {
+    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         if *key > *self.older.last_key || self.tombstones.get(key).is_some() {
             return Ok(None);
         }
         if let Some(frozen) = &self.older.frozen {
             if let Some((page, pair)) = frozen.pairs.get(key) {
-                return Ok(Some(Found::InTree(page, pair)));
+                return Ok(Some(FoundPair::InTree(page, pair)));
             }
             if frozen.tombstones.get(key).is_some() {
                 return Ok(None);
@@ -69,7 +69,7 @@ impl Layers {
                     return Ok(None);
                 }
             }
-            return Ok(Some(Found::InTable(table, found, self.access)));
+            return Ok(Some(FoundPair::InTable(table, found, self.access)));
         }
         Ok(None)
     }
@@ -92,7 +92,7 @@ impl Layers {
             return Ok(None);
         }
         let found =
-            self.find(pair.key)?.map(|found| (found.value_length(), matches!(found, Found::InTable(..))));
+            self.find(pair.key)?.map(|found| (found.value_length(), matches!(found, FoundPair::InTable(..))));
         self.lookups += u64::from(found.is_some_and(|(_, is_in_table)| is_in_table));
         Ok(found.map(|(length, _)| length))
     }
@@ -112,5 +112,5 @@ impl Layers {
 }
 
 fn record_bytes(key: &[u8], value_length: usize) -> u64 {
-    (key.len() + value_length) as u64 + PAIR_BYTES
+    (key.len() + value_length) as u64 + PAIR_FOOTPRINT_BYTES
 }

@@ -16,10 +16,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use raftmap_storage::table::{Access, Part, RECORD_OVERHEAD, Record, Table, TableError, TableName};
 
-pub(super) use self::lookup::Found;
+pub(super) use self::lookup::FoundPair;
 pub(super) use self::scan::MergedScan;
 use super::machine::StateMachine;
-use super::store::pairs::Pairs;
+use super::store::pairs::PairStore;
 use super::store::tree::Tree;
 
 /// The result of anything that may read a table.
@@ -34,7 +34,7 @@ pub(super) struct Layers {
     tree_bytes: u64,
     /// How many of its keys were found in a table. A restart repeats those lookups.
     lookups: u64,
-    older: Arc<Older>,
+    older: Arc<OlderLayers>,
     access: Access,
     /// The entry that is being applied, or was applied last.
     pub(super) index: u64,
@@ -42,8 +42,8 @@ pub(super) struct Layers {
 
 /// The layers that no entry changes.
 #[derive(Debug, Default)]
-struct Older {
-    frozen: Option<Frozen>,
+struct OlderLayers {
+    frozen: Option<FrozenTree>,
     /// Oldest first. Each begins where the one before it ends, or earlier.
     tables: Vec<Table>,
     /// No pair of these layers has a higher key, so a load in key order looks nothing up.
@@ -52,15 +52,15 @@ struct Older {
 
 /// A former tree, until its table is written.
 #[derive(Clone, Debug)]
-pub struct Frozen {
+pub struct FrozenTree {
     name: TableName,
     pairs: Tree,
     tombstones: Tree,
     bytes: u64,
 }
 
-impl Older {
-    fn new(frozen: Option<Frozen>, tables: Vec<Table>) -> Arc<Self> {
+impl OlderLayers {
+    fn new(frozen: Option<FrozenTree>, tables: Vec<Table>) -> Arc<Self> {
         let of_tables = tables.iter().filter_map(|table| Some(&table.key_range(Part::Pairs)?.1[..]));
         let of_frozen = frozen.iter().filter_map(|frozen| Some(frozen.pairs.descending(None).next()?.1.key));
         let last_key = Bytes::copy_from_slice(of_tables.chain(of_frozen).max().unwrap_or_default());
@@ -71,15 +71,15 @@ impl Older {
 impl Layers {
     /// An empty tree above these tables, which end at `index`.
     pub(super) fn above(tables: Vec<Table>, index: u64) -> Self {
-        Self::new(Older::new(None, tables), index)
+        Self::new(OlderLayers::new(None, tables), index)
     }
 
-    fn new(older: Arc<Older>, index: u64) -> Self {
+    fn new(older: Arc<OlderLayers>, index: u64) -> Self {
         Self { tombstones: Tree::default(), tree_bytes: 0, lookups: 0, older, access: Access::Cached, index }
     }
 }
 
-impl Frozen {
+impl FrozenTree {
     /// The name of its table.
     pub fn name(&self) -> TableName {
         self.name
@@ -110,7 +110,7 @@ impl Frozen {
     }
 }
 
-impl Pairs {
+impl PairStore {
     /// These pairs, for a thread that may wait for the disk.
     pub(super) fn blocking(&self) -> Self {
         let layers = self.layers.clone().map(|layers| Layers { access: Access::Blocking, ..layers });
@@ -131,7 +131,7 @@ impl StateMachine {
     }
 
     /// The tree that waits for its table.
-    pub fn frozen(&self) -> Option<&Frozen> {
+    pub fn frozen(&self) -> Option<&FrozenTree> {
         self.pairs.layers.as_ref()?.older.frozen.as_ref()
     }
 
@@ -172,15 +172,15 @@ impl StateMachine {
         let (tables, pairs) = (self.tables().to_vec(), std::mem::take(&mut self.pairs.tree));
         self.pairs.tree.retained = pairs.retained.clone();
         let tombstones = self.pairs.layers.take().map(|layers| layers.tombstones).unwrap_or_default();
-        let older = Older::new(Some(Frozen { name, pairs, tombstones, bytes }), tables);
+        let older = OlderLayers::new(Some(FrozenTree { name, pairs, tombstones, bytes }), tables);
         self.pairs.layers = Some(Layers::new(older, name.through));
     }
 
     /// Puts `table` in the place of the frozen tree, and returns that. `None`: it is not this map's frozen tree that was written.
-    pub fn replace_frozen(&mut self, table: &Table) -> Option<Frozen> {
+    pub fn replace_frozen(&mut self, table: &Table) -> Option<FrozenTree> {
         let frozen = self.frozen().filter(|frozen| frozen.name == table.name())?.clone();
         let tables = [self.tables(), std::slice::from_ref(table)].concat();
-        self.pairs.layers.as_mut()?.older = Older::new(None, tables);
+        self.pairs.layers.as_mut()?.older = OlderLayers::new(None, tables);
         Some(frozen)
     }
 
@@ -194,7 +194,7 @@ impl StateMachine {
             return None;
         }
         tables.insert(tables.partition_point(|table| table.name() < merged.name()), merged.clone());
-        self.pairs.layers.as_mut()?.older = Older::new(self.frozen().cloned(), tables);
+        self.pairs.layers.as_mut()?.older = OlderLayers::new(self.frozen().cloned(), tables);
         Some(replaced)
     }
 
@@ -212,7 +212,7 @@ impl StateMachine {
     pub fn stack_on(&mut self, older: &Self) {
         let is_lacking = |table: &&Table| table.name().after < self.lacks_tables_through();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
-        let layers = Older::new(None, tables);
+        let layers = OlderLayers::new(None, tables);
         self.pairs.layers.iter_mut().for_each(|own| own.older = layers.clone());
     }
 

@@ -12,7 +12,7 @@ use crate::kv::query::scan::Pair;
 use crate::kv::store::tree::{Located, Tree};
 
 /// A run of removed pairs is noted whenever it has grown by this many.
-const NOTED_EVERY: u32 = 16;
+const REMOVED_RUN_NOTED_EVERY: u32 = 16;
 /// A scan that may not block gives up after this many removed pairs: it must not take long either.
 const CACHED_REMOVED_MAX: u32 = 2_048;
 
@@ -20,9 +20,9 @@ const CACHED_REMOVED_MAX: u32 = 2_048;
 pub(in crate::kv) struct MergedScan<'a> {
     /// The layers that have pairs left, by their next keys, and the newer first.
     #[expect(clippy::vec_box, reason = "they change places at every step, and a cursor is large")]
-    sources: Vec<Box<Source<'a>>>,
+    sources: Vec<Box<LayerCursor<'a>>>,
     /// The layers that have tombstones in the range, each with its age, newest first.
-    tombstones: Vec<(usize, Tombstones<'a>)>,
+    tombstones: Vec<(usize, LayerTombstones<'a>)>,
     start: &'a [u8],
     end: Option<&'a [u8]>,
     direction: Direction,
@@ -34,19 +34,19 @@ pub(in crate::kv) struct MergedScan<'a> {
 }
 
 /// The pairs of one layer.
-struct Source<'a> {
+struct LayerCursor<'a> {
     /// 0 for the newest layer.
     age: usize,
-    pairs: SourcePairs<'a>,
+    pairs: LayerPairs<'a>,
 }
 
-enum SourcePairs<'a> {
+enum LayerPairs<'a> {
     Tree(Option<Located<'a>>, Box<dyn Iterator<Item = Located<'a>> + 'a>),
-    Table(Cursor, Option<Run>),
+    Table(Cursor, Option<RemovedRun>),
 }
 
 /// Consecutive pairs of a table that are all removed.
-struct Run {
+struct RemovedRun {
     /// The first key, in the scan's direction.
     from: Bytes,
     passed: u32,
@@ -54,7 +54,7 @@ struct Run {
     index: u64,
 }
 
-enum Tombstones<'a> {
+enum LayerTombstones<'a> {
     Tree(&'a Tree),
     Table(Box<Cursor>),
 }
@@ -74,8 +74,8 @@ impl<'a> MergedScan<'a> {
                 Direction::Ascending => Box::new(pairs.ascending(start)),
                 Direction::Descending => Box::new(pairs.descending(end)),
             };
-            scan.sources.push(Box::new(Source { age, pairs: SourcePairs::Tree(pairs.next(), pairs) }));
-            scan.tombstones.extend(tombstones.page(start).map(|_| (age, Tombstones::Tree(tombstones))));
+            scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Tree(pairs.next(), pairs) }));
+            scan.tombstones.extend(tombstones.page(start).map(|_| (age, LayerTombstones::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
             if let Some(mut cursor) = scan.cursor(table, Part::Pairs) {
@@ -84,10 +84,10 @@ impl<'a> MergedScan<'a> {
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
                     (Direction::Descending, None) => {}
                 }
-                scan.sources.push(Box::new(Source { age, pairs: SourcePairs::Table(cursor, None) }));
+                scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Table(cursor, None) }));
             }
             let tombstones = scan.cursor(table, Part::Tombstones);
-            scan.tombstones.extend(tombstones.map(|cursor| (age, Tombstones::Table(cursor.into()))));
+            scan.tombstones.extend(tombstones.map(|cursor| (age, LayerTombstones::Table(cursor.into()))));
         }
         scan.sources.retain(|source| source.key().is_some());
         scan.sources.sort_by(|one, other| one.order(other, direction));
@@ -105,8 +105,8 @@ impl<'a> MergedScan<'a> {
     pub(in crate::kv) fn key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
-            Some(SourcePairs::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
-            Some(SourcePairs::Table(cursor, _)) => {
+            Some(LayerPairs::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
+            Some(LayerPairs::Table(cursor, _)) => {
                 let version = cursor.version()?;
                 cursor.key().map(|key| (key, version))
             }
@@ -118,17 +118,17 @@ impl<'a> MergedScan<'a> {
         self.skipped -= 2;
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
-            Some(SourcePairs::Tree(next, _)) => next.map(|(page, pair)| Pair {
+            Some(LayerPairs::Tree(next, _)) => next.map(|(page, pair)| Pair {
                 key: Bytes::copy_from_slice(pair.key),
                 value: page.value(pair),
                 version: pair.version,
             }),
             // Where most records are skipped, each pair would keep a block of its own in memory.
-            Some(SourcePairs::Table(cursor, _)) if self.skipped > 0 => {
+            Some(LayerPairs::Table(cursor, _)) if self.skipped > 0 => {
                 let Record { key, value, version, .. } = cursor.record()?;
                 Some(Pair { key: Bytes::copy_from_slice(key), value: Bytes::copy_from_slice(value), version })
             }
-            Some(SourcePairs::Table(cursor, _)) => {
+            Some(LayerPairs::Table(cursor, _)) => {
                 let (key, value) = cursor.shared()?;
                 Some(Pair { key, value, version: cursor.version()? })
             }
@@ -183,14 +183,14 @@ impl<'a> MergedScan<'a> {
             return Ok(());
         };
         match (&mut source.pairs, removal) {
-            (SourcePairs::Tree(next, rest), _) => *next = rest.next(),
-            (SourcePairs::Table(cursor, run), None) => {
+            (LayerPairs::Tree(next, rest), _) => *next = rest.next(),
+            (LayerPairs::Table(cursor, run), None) => {
                 *run = None;
                 cursor.step()?;
             }
-            (SourcePairs::Table(cursor, run), Some(index)) => {
+            (LayerPairs::Table(cursor, run), Some(index)) => {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
-                let run = run.get_or_insert_with(|| Run { from: from(), passed: 0, index });
+                let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
                 run.pass(cursor, self.direction, self.layers.index)?;
             }
@@ -205,12 +205,15 @@ impl<'a> MergedScan<'a> {
     }
 }
 
-impl Run {
+impl RemovedRun {
     /// Moves `cursor` beyond its removed pair, or beyond a noted range around it. `now` is the index of the state that is read.
     fn pass(&mut self, cursor: &mut Cursor, direction: Direction, now: u64) -> ReadResult<()> {
         let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
-        let noted =
-            self.passed.is_multiple_of(NOTED_EVERY / 2).then(|| table.removed_around(key, now)).flatten();
+        let noted = self
+            .passed
+            .is_multiple_of(REMOVED_RUN_NOTED_EVERY / 2)
+            .then(|| table.removed_around(key, now))
+            .flatten();
         self.passed = self.passed.wrapping_add(1);
         if let Some(RemovedRange { first, last, index }) = noted {
             sometimes!("a scan jumped over removed pairs");
@@ -221,7 +224,7 @@ impl Run {
             self.index = self.index.max(index);
             return seek_past(cursor, &far);
         }
-        if self.passed.is_multiple_of(NOTED_EVERY) {
+        if self.passed.is_multiple_of(REMOVED_RUN_NOTED_EVERY) {
             let (from, to) = (self.from.clone(), Bytes::copy_from_slice(key));
             let (first, last) = if direction == Direction::Ascending { (from, to) } else { (to, from) };
             table.note_removed(RemovedRange { first, last, index: self.index });
@@ -235,12 +238,12 @@ fn seek_past(cursor: &mut Cursor, key: &[u8]) -> ReadResult<()> {
     if cursor.key() == Some(key) { cursor.step() } else { Ok(()) }
 }
 
-impl Source<'_> {
+impl LayerCursor<'_> {
     #[inline]
     fn key(&self) -> Option<&[u8]> {
         match &self.pairs {
-            SourcePairs::Tree(next, _) => next.map(|(_, pair)| pair.key),
-            SourcePairs::Table(cursor, _) => cursor.key(),
+            LayerPairs::Tree(next, _) => next.map(|(_, pair)| pair.key),
+            LayerPairs::Table(cursor, _) => cursor.key(),
         }
     }
 
@@ -250,7 +253,7 @@ impl Source<'_> {
     }
 }
 
-impl Tombstones<'_> {
+impl LayerTombstones<'_> {
     /// The index at which this layer has removed `key`. Keys are asked for in the scan's order.
     fn removal_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
         match self {

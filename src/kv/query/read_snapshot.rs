@@ -15,13 +15,13 @@ use serde::{Deserialize, Serialize};
 use super::scan::{PAGE_PAIRS, Page, Scan};
 use super::select::WantedKey;
 use crate::codec::{self, optional_octets};
-use crate::kv::layers::{Frozen, ReadResult};
+use crate::kv::layers::{FrozenTree, ReadResult};
 use crate::kv::machine::StateMachine;
-use crate::kv::store::pairs::{Pairs, Versioned};
+use crate::kv::store::pairs::{PairStore, Versioned};
 use crate::kv::transaction::PARTS_MAX;
 
 /// The most pairs that one request counts.
-const COUNT_PAIRS: u32 = 5 * PAGE_PAIRS;
+const COUNTED_PER_REQUEST_MAX: u32 = 5 * PAGE_PAIRS;
 
 /// Names a read snapshot. A retried [`SnapshotRequest::Open`] may find a later state, and never replaces the earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -123,7 +123,7 @@ pub struct ReadSnapshots {
 
 /// The states of a member's read snapshots, each with its expiry time by the member's clock. A clone is one pointer.
 #[derive(Clone, Debug, Default)]
-pub struct HeldStates(OrdMap<ReadSnapshotId, (Arc<Pairs>, Duration)>);
+pub struct HeldStates(OrdMap<ReadSnapshotId, (Arc<PairStore>, Duration)>);
 
 impl HeldStates {
     /// Reads from a state, if it is held.
@@ -233,7 +233,7 @@ impl ReadSnapshots {
     }
 
     /// A table has replaced `frozen` in `map`. From now on read snapshots may keep `bytes_max` of such trees beyond their limit.
-    pub fn tree_was_written(&mut self, frozen: &Frozen, map: &StateMachine, bytes_max: u64) {
+    pub fn tree_was_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
         self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.bytes()));
         self.written_trees.retain(|(indexes, _)| self.held.has_any_within(indexes));
         self.written_bytes_max = bytes_max;
@@ -262,10 +262,10 @@ impl ReadSnapshots {
             }
             SnapshotRequest::Open { token } => {
                 let id = ReadSnapshotId { index: map.applied_index(), token: *token };
-                let pairs = Pairs {
+                let pairs = PairStore {
                     tree: map.pairs.tree.clone(),
                     layers: map.pairs.layers.clone(),
-                    ..Pairs::default()
+                    ..PairStore::default()
                 };
                 map.pairs.tree.retained.set_newest(Some(&pairs.tree));
                 self.held.0.insert(id, (pairs.into(), now.saturating_add(self.limits.lifetime)));
@@ -321,7 +321,7 @@ impl StateMachine {
     }
 }
 
-impl Pairs {
+impl PairStore {
     fn read(&self, read: &SnapshotRead) -> ReadResult<SnapshotResponse> {
         Ok(match read {
             SnapshotRead::Keys(keys) => {
@@ -330,7 +330,7 @@ impl Pairs {
             SnapshotRead::Page(scan) => SnapshotResponse::Page(self.scan(scan)?),
             SnapshotRead::PageBack(scan) => SnapshotResponse::Page(self.scan_back(scan)?),
             SnapshotRead::Count(scan) => {
-                let (limit, mut seen, mut last) = (scan.limit.clamp(1, COUNT_PAIRS), 0, None);
+                let (limit, mut seen, mut last) = (scan.limit.clamp(1, COUNTED_PER_REQUEST_MAX), 0, None);
                 self.each_key(&scan.keys, scan.after.as_deref(), |key, _| {
                     seen += 1;
                     if seen == limit {

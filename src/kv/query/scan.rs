@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::{MergedScan, ReadResult};
 use crate::kv::prefix::end_of;
-use crate::kv::store::page::Page as StoredPage;
-use crate::kv::store::pairs::Pairs;
+use crate::kv::store::page::StoredPage;
+use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::Located;
 
 /// The maximum number of pairs in a page, whatever the request's limit.
@@ -175,7 +175,7 @@ impl Keys {
     }
 }
 
-impl Pairs {
+impl PairStore {
     /// The pairs of the tree that are in the range and above `after`.
     fn ascending<'a>(&'a self, keys: &'a Keys, after: Option<&'a [u8]>) -> impl Iterator<Item = Located<'a>> {
         let pairs = self.tree.ascending(after.map_or(keys.first(), |after| after.max(keys.first())));

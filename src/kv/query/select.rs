@@ -10,7 +10,7 @@ use crate::codec::{self, octets};
 use crate::kv::command::LogTime;
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
-use crate::kv::store::pairs::{Pairs, Versioned};
+use crate::kv::store::pairs::{PairStore, Versioned};
 use crate::kv::transaction::{Condition, PARTS_MAX};
 
 /// The maximum total size of the values in one response: 2 MiB.
@@ -133,7 +133,7 @@ impl StateMachine {
         }
         let with_ttl = |key: &[u8], found| {
             let left = |end: &LogTime| Duration::from_millis(end.0.saturating_sub(now.max(self.log_time).0));
-            WithTtl { found, left: self.pairs.ttls.ends.get(key).map(left) }
+            WithTtl { found, left: self.pairs.ttls.expiries.get(key).map(left) }
         };
         Ok(match &select.wanted {
             Wanted::Page(scan) => Selected::Page(self.scan(scan)?),
@@ -145,12 +145,12 @@ impl StateMachine {
     }
 }
 
-impl Pairs {
-    /// Maps each key's value through `tell`; `None` if the values exceed [`SELECTED_BYTES_MAX`] in total.
+impl PairStore {
+    /// Maps each key's value through `convert`; `None` if the values exceed [`SELECTED_BYTES_MAX`] in total.
     pub(super) fn each<T>(
         &self,
         keys: &[WantedKey],
-        tell: impl Fn(&[u8], Versioned) -> T,
+        convert: impl Fn(&[u8], Versioned) -> T,
     ) -> ReadResult<Option<Vec<Option<T>>>> {
         let (mut all, mut bytes) = (Vec::with_capacity(keys.len()), 0);
         for WantedKey(key) in keys {
@@ -159,7 +159,7 @@ impl Pairs {
             if bytes > SELECTED_BYTES_MAX {
                 return Ok(None);
             }
-            all.push(found.map(|found| tell(key, found)));
+            all.push(found.map(|found| convert(key, found)));
         }
         Ok(Some(all))
     }

@@ -11,10 +11,10 @@ use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
 
 /// The maximum size of the changes in one response. A larger entry is reported as a gap, and then requested in parts.
-const CHANGES_BYTES: usize = 2 << 20;
+const RESPONSE_BYTES_MAX: usize = 2 << 20;
 /// The size charged for each change in addition to its key and value.
-const CHANGE_BYTES: usize = 256;
-const CHANGES_MAX: usize = CHANGES_BYTES / CHANGE_BYTES;
+const CHANGE_OVERHEAD_BYTES: usize = 256;
+const CHANGES_MAX: usize = RESPONSE_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
 
 /// Requests the changes after the index `after`, for a mirror that has loaded `keys` up to `through`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,14 +24,14 @@ pub struct WatchRequest {
     /// The log index of the client's mirror.
     pub after: u64,
     /// How much of the range the mirror has loaded.
-    pub through: Through,
+    pub through: LoadedThrough,
     /// How long the member may wait for a change if there is none yet (long polling).
     pub wait_ms: u32,
 }
 
 /// How much of the watched range a mirror has loaded.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Through {
+pub enum LoadedThrough {
     /// None yet.
     Nothing,
     /// The keys up to and including this one.
@@ -49,14 +49,14 @@ pub struct WatchResponse {
     pub index: u64,
     /// The changes to the mirrored keys, in log order, in whole entries.
     #[serde(deserialize_with = "codec::at_most::<CHANGES_MAX, _, _>")]
-    pub changes: Vec<Changed>,
+    pub changes: Vec<KeyChange>,
     /// The pairs after the mirror's last key, as of `index`.
     pub page: Option<Page>,
 }
 
 /// What an entry has done to one key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Changed {
+pub struct KeyChange {
     /// The entry's index, which is also the value's version.
     pub index: u64,
     /// The key.
@@ -72,19 +72,19 @@ pub struct Changed {
 impl WatchRequest {
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest().max(if let Through::Key(key) = &self.through { key.len() } else { 0 })
+        self.keys.longest().max(if let LoadedThrough::Key(key) = &self.through { key.len() } else { 0 })
     }
 
     fn has(&self, key: &[u8]) -> bool {
         match &self.through {
-            Through::Nothing => false,
-            Through::Key(last) => key <= &last[..] && self.keys.contains(key),
-            Through::All => self.keys.contains(key),
+            LoadedThrough::Nothing => false,
+            LoadedThrough::Key(last) => key <= &last[..] && self.keys.contains(key),
+            LoadedThrough::All => self.keys.contains(key),
         }
     }
 }
 
-impl Changed {
+impl KeyChange {
     fn of((index, key, effect): (u64, &[u8], Effect<'_>)) -> Self {
         let value =
             if let Effect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
@@ -93,7 +93,7 @@ impl Changed {
 
     /// The size charged against a response's limit.
     fn bytes(&self) -> usize {
-        CHANGE_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
+        CHANGE_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
@@ -105,7 +105,7 @@ impl WatchResponse {
 
     /// Whether this response is so long that it may end before the member's latest entry.
     pub(crate) fn may_be_cut_short(&self) -> bool {
-        self.changes.iter().map(Changed::bytes).sum::<usize>() > CHANGES_BYTES / 4
+        self.changes.iter().map(KeyChange::bytes).sum::<usize>() > RESPONSE_BYTES_MAX / 4
     }
 }
 
@@ -127,15 +127,15 @@ impl StateMachine {
     ) -> (WatchResponse, Option<Scan>) {
         let applied = self.applied.index.0;
         let response = match watch.through {
-            Through::Nothing => WatchResponse::nothing(applied..applied),
-            Through::Key(_) | Through::All => changes(history, watch, applied),
+            LoadedThrough::Nothing => WatchResponse::nothing(applied..applied),
+            LoadedThrough::Key(_) | LoadedThrough::All => changes(history, watch, applied),
         };
         let after = match &watch.through {
-            Through::Nothing => None,
-            Through::Key(last) if (response.after, response.index) == (watch.after, applied) => {
+            LoadedThrough::Nothing => None,
+            LoadedThrough::Key(last) if (response.after, response.index) == (watch.after, applied) => {
                 Some(last.clone())
             }
-            Through::Key(_) | Through::All => return (response, None),
+            LoadedThrough::Key(_) | LoadedThrough::All => return (response, None),
         };
         (response, Some(Scan { keys: watch.keys.clone(), after, limit: PAGE_PAIRS }))
     }
@@ -148,9 +148,9 @@ impl StateMachine {
         let mut all = history.after(after).filter(|(_, key, _)| watch.has(key)).peekable();
         let Some((entry, ..)) = all.peek().copied() else { return WatchResponse::nothing(after..applied) };
         let mut response = WatchResponse::nothing(after..entry);
-        for changed in all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(Changed::of) {
+        for changed in all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(KeyChange::of) {
             bytes += changed.bytes();
-            if bytes > CHANGES_BYTES {
+            if bytes > RESPONSE_BYTES_MAX {
                 response.index = entry - 1;
                 break;
             }
@@ -164,10 +164,10 @@ impl StateMachine {
 fn changes(history: &History, watch: &WatchRequest, applied: u64) -> WatchResponse {
     let after = watch.after.max(history.since()).min(applied);
     let (mut response, mut bytes) = (WatchResponse::nothing(after..applied), 0);
-    for changed in history.after(after).filter(|(_, key, _)| watch.has(key)).map(Changed::of) {
+    for changed in history.after(after).filter(|(_, key, _)| watch.has(key)).map(KeyChange::of) {
         let index = changed.index;
         bytes += changed.bytes();
-        if bytes > CHANGES_BYTES {
+        if bytes > RESPONSE_BYTES_MAX {
             response.changes.retain(|change| change.index < index);
             response.index = index - 1;
             return if response.changes.is_empty() { WatchResponse::nothing(index..index) } else { response };

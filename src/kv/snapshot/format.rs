@@ -13,7 +13,7 @@
 //! |         | in version 2: number of TTLs 8                                                           |
 //! | pair    | version 8, key length 4, key, value                                                      |
 //! | session | id 8, owner 16, last used 8, queued 8, acknowledged below 8, replies                     |
-//! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `Kept` |
+//! | reply   | sequence 8, index of the entry that executed it 8, kind 1, two numbers of 8 each: `CachedReply` |
 //! | ttl     | expiry time 8, key; one record for each pair with a TTL                                  |
 //! | tables  | bytes of all keys and values 8                                                           |
 //!
@@ -27,44 +27,45 @@ use raftmap_storage::table::are_needed_by;
 use raftmap_storage::types::{Index, Position};
 use smallvec::SmallVec;
 
-use crate::kv::cached_reply::Kept;
+use crate::kv::cached_reply::CachedReply;
 use crate::kv::command::{LogTime, Owner, SessionId};
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
-use crate::kv::session::{Executed, Session};
+use crate::kv::session::{ExecutedRequest, Session};
 
 /// The format version that every release reads.
-pub(in crate::kv) const FIRST_VERSION: u8 = 1;
+pub(in crate::kv) const FIRST_FORMAT_VERSION: u8 = 1;
 /// The newest format version.
-pub(in crate::kv) const VERSION: u8 = 2;
+pub(in crate::kv) const FORMAT_VERSION: u8 = 2;
 /// Added to the version of a content without pairs, which no earlier release can then take for an empty map.
-pub(in crate::kv) const WITH_TABLES: u8 = 128;
+pub(in crate::kv) const WITH_TABLES_FLAG: u8 = 128;
 const _: () = assert!(
-    are_needed_by(&[WITH_TABLES + FIRST_VERSION]) && are_needed_by(&[WITH_TABLES + VERSION]),
+    are_needed_by(&[WITH_TABLES_FLAG + FIRST_FORMAT_VERSION])
+        && are_needed_by(&[WITH_TABLES_FLAG + FORMAT_VERSION]),
     "storage verifies the tables of these versions"
 );
 /// Bytes before a record's body.
-pub(in crate::kv) const RECORD_HEADER: usize = 5;
-const HEAD_BODY: usize = 64;
-const LIFE_FIXED: usize = 8;
-const TABLES_BODY: usize = 8;
-const PAIR_FIXED: usize = 12;
-const SESSION_FIXED: usize = 48;
-const REPLY: usize = 33;
+pub(in crate::kv) const RECORD_HEADER_BYTES: usize = 5;
+const HEAD_BODY_BYTES: usize = 64;
+const TTL_FIXED_BYTES: usize = 8;
+const TABLES_BODY_BYTES: usize = 8;
+const PAIR_FIXED_BYTES: usize = 12;
+const SESSION_FIXED_BYTES: usize = 48;
+const REPLY_BYTES: usize = 33;
 
 /// Record kinds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::kv) enum Kind {
+pub(in crate::kv) enum RecordKind {
     Head = 1,
     Pair = 2,
     Session = 3,
-    Life = 4,
+    Ttl = 4,
     Tables = 5,
 }
 
 /// The first record.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(in crate::kv) struct Head {
+pub(in crate::kv) struct HeadRecord {
     pub(in crate::kv) limits: Limits,
     pub(in crate::kv) log_time: LogTime,
     pub(in crate::kv) applied: Position,
@@ -74,9 +75,9 @@ pub(in crate::kv) struct Head {
     pub(in crate::kv) ttls: u64,
 }
 
-impl Kind {
+impl RecordKind {
     pub(in crate::kv) fn from_byte(byte: u8) -> Option<Self> {
-        [Self::Head, Self::Pair, Self::Session, Self::Life, Self::Tables]
+        [Self::Head, Self::Pair, Self::Session, Self::Ttl, Self::Tables]
             .into_iter()
             .find(|kind| *kind as u8 == byte)
     }
@@ -84,16 +85,16 @@ impl Kind {
     /// The maximum body length for this kind, checked before the body is buffered.
     pub(in crate::kv) fn body_max(self, version: u8, limits: &Limits) -> usize {
         match self {
-            Self::Head => Head::length(version),
-            Self::Pair => PAIR_FIXED + limits.key_bytes as usize + limits.value_bytes as usize,
-            Self::Session => SESSION_FIXED + limits.window as usize * REPLY,
-            Self::Life => LIFE_FIXED + limits.key_bytes as usize,
-            Self::Tables => TABLES_BODY,
+            Self::Head => HeadRecord::length(version),
+            Self::Pair => PAIR_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
+            Self::Session => SESSION_FIXED_BYTES + limits.window as usize * REPLY_BYTES,
+            Self::Ttl => TTL_FIXED_BYTES + limits.key_bytes as usize,
+            Self::Tables => TABLES_BODY_BYTES,
         }
     }
 }
 
-impl Head {
+impl HeadRecord {
     pub(in crate::kv) fn of(machine: &StateMachine) -> Self {
         Self {
             limits: machine.limits,
@@ -106,30 +107,30 @@ impl Head {
     }
 
     fn length(version: u8) -> usize {
-        if version == FIRST_VERSION { HEAD_BODY } else { HEAD_BODY + 8 }
+        if version == FIRST_FORMAT_VERSION { HEAD_BODY_BYTES } else { HEAD_BODY_BYTES + 8 }
     }
 
     pub(in crate::kv) fn put(&self, version: u8, out: &mut Vec<u8>) {
-        put_header(out, Kind::Head, Self::length(version));
+        put_header(out, RecordKind::Head, Self::length(version));
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
-        [key_bytes, value_bytes, sessions, window].into_iter().for_each(|word| out.put_u32_le(word));
+        [key_bytes, value_bytes, sessions, window].into_iter().for_each(|number| out.put_u32_le(number));
         let Position { index, term } = self.applied;
         [session_ttl_ms, self.log_time.0, index.0, term.0, self.pairs, self.sessions]
             .into_iter()
-            .for_each(|word| out.put_u64_le(word));
-        if version != FIRST_VERSION {
+            .for_each(|number| out.put_u64_le(number));
+        if version != FIRST_FORMAT_VERSION {
             out.put_u64_le(self.ttls);
         }
     }
 
-    pub(in crate::kv) fn take(version: u8, mut body: Body<'_>) -> Option<Self> {
+    pub(in crate::kv) fn take(version: u8, mut body: RecordBody<'_>) -> Option<Self> {
         let (key_bytes, value_bytes) = (body.u32()?, body.u32()?);
         let (sessions, window) = (body.u32()?, body.u32()?);
         let limits = Limits { key_bytes, value_bytes, sessions, session_ttl_ms: body.u64()?, window };
         let log_time = LogTime(body.u64()?);
         let applied = Position::new(body.u64()?, body.u64()?);
         let (pairs, sessions) = (body.u64()?, body.u64()?);
-        let ttls = if version == FIRST_VERSION { 0 } else { body.u64()? };
+        let ttls = if version == FIRST_FORMAT_VERSION { 0 } else { body.u64()? };
         body.is_empty().then_some(Self { limits, log_time, applied, pairs, sessions, ttls })
     }
 }
@@ -146,11 +147,11 @@ pub(in crate::kv) struct StoredPair<'a> {
 impl StoredPair<'_> {
     /// The length of the pair's record in bytes.
     pub(in crate::kv) fn length(&self) -> usize {
-        RECORD_HEADER + PAIR_FIXED + self.key.len() + self.value.len()
+        RECORD_HEADER_BYTES + PAIR_FIXED_BYTES + self.key.len() + self.value.len()
     }
 
     pub(in crate::kv) fn put(&self, out: &mut impl BufMut) {
-        put_header(out, Kind::Pair, self.length() - RECORD_HEADER);
+        put_header(out, RecordKind::Pair, self.length() - RECORD_HEADER_BYTES);
         out.put_u64_le(self.version);
         out.put_u32_le(length(self.key.len()));
         out.put_slice(self.key);
@@ -160,21 +161,21 @@ impl StoredPair<'_> {
 
 /// Iterates over a slice that holds only consecutive pair records.
 #[derive(Clone)]
-pub(in crate::kv) struct Pairs<'a>(pub(in crate::kv) &'a [u8]);
+pub(in crate::kv) struct PairRecords<'a>(pub(in crate::kv) &'a [u8]);
 
-impl<'a> Iterator for Pairs<'a> {
+impl<'a> Iterator for PairRecords<'a> {
     type Item = StoredPair<'a>;
 
     fn next(&mut self) -> Option<StoredPair<'a>> {
-        let (header, rest) = self.0.split_first_chunk::<RECORD_HEADER>()?;
+        let (header, rest) = self.0.split_first_chunk::<RECORD_HEADER_BYTES>()?;
         let [_, length @ ..] = *header;
         let (body, rest) = rest.split_at_checked(u32::from_le_bytes(length) as usize)?;
         self.0 = rest;
-        take_pair(Body(body))
+        take_pair(RecordBody(body))
     }
 }
 
-pub(in crate::kv) fn take_pair(mut body: Body<'_>) -> Option<StoredPair<'_>> {
+pub(in crate::kv) fn take_pair(mut body: RecordBody<'_>) -> Option<StoredPair<'_>> {
     let version = body.u64()?;
     let key_length = body.u32()?;
     let (key, value) = body.0.split_at_checked(key_length as usize)?;
@@ -182,14 +183,14 @@ pub(in crate::kv) fn take_pair(mut body: Body<'_>) -> Option<StoredPair<'_>> {
 }
 
 pub(in crate::kv) fn put_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
-    put_header(out, Kind::Session, SESSION_FIXED + session.unacknowledged().len() * REPLY);
+    put_header(out, RecordKind::Session, SESSION_FIXED_BYTES + session.unacknowledged().len() * REPLY_BYTES);
     out.put_u64_le(id.0);
     out.put_slice(&session.owner.0);
     [session.last_used.0, session.queued.0, session.acked_below]
         .into_iter()
-        .for_each(|word| out.put_u64_le(word));
+        .for_each(|number| out.put_u64_le(number));
     for executed in session.unacknowledged() {
-        let Kept { kind, first, second } = executed.reply;
+        let CachedReply { kind, first, second } = executed.reply;
         out.put_u64_le(executed.sequence);
         out.put_u64_le(executed.at.0);
         out.put_u8(kind);
@@ -199,22 +200,22 @@ pub(in crate::kv) fn put_session(out: &mut Vec<u8>, id: SessionId, session: &Ses
 }
 
 pub(in crate::kv) fn put_life(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
-    put_header(out, Kind::Life, LIFE_FIXED + key.len());
+    put_header(out, RecordKind::Ttl, TTL_FIXED_BYTES + key.len());
     out.put_u64_le(end.0);
     out.put_slice(key);
 }
 
 pub(in crate::kv) fn put_tables(out: &mut Vec<u8>, data_bytes: u64) {
-    put_header(out, Kind::Tables, TABLES_BODY);
+    put_header(out, RecordKind::Tables, TABLES_BODY_BYTES);
     out.put_u64_le(data_bytes);
 }
 
-pub(in crate::kv) fn take_life(mut body: Body<'_>) -> Option<(LogTime, &[u8])> {
+pub(in crate::kv) fn take_life(mut body: RecordBody<'_>) -> Option<(LogTime, &[u8])> {
     Some((LogTime(body.u64()?), body.0))
 }
 
 /// Decodes a session record of this format version.
-pub(in crate::kv) fn take_session(version: u8, mut body: Body<'_>) -> Option<(SessionId, Session)> {
+pub(in crate::kv) fn take_session(version: u8, mut body: RecordBody<'_>) -> Option<(SessionId, Session)> {
     let id = SessionId(body.u64()?);
     let owner = Owner(body.array()?);
     let (last_used, queued) = (LogTime(body.u64()?), LogTime(body.u64()?));
@@ -223,16 +224,16 @@ pub(in crate::kv) fn take_session(version: u8, mut body: Body<'_>) -> Option<(Se
     while !body.is_empty() {
         let (sequence, at) = (body.u64()?, Index(body.u64()?));
         let [kind] = body.array()?;
-        let reply = Kept { kind, first: body.u64()?, second: body.u64()? };
+        let reply = CachedReply { kind, first: body.u64()?, second: body.u64()? };
         if !reply.is_known(version) {
             return None;
         }
-        replies.push(Executed { sequence, at, reply, fingerprint: None });
+        replies.push(ExecutedRequest { sequence, at, reply, fingerprint: None });
     }
     Some((id, Session { owner, last_used, queued, acked_below, replies }))
 }
 
-fn put_header(out: &mut impl BufMut, kind: Kind, body: usize) {
+fn put_header(out: &mut impl BufMut, kind: RecordKind, body: usize) {
     out.put_u8(kind as u8);
     out.put_u32_le(length(body));
 }
@@ -243,9 +244,9 @@ fn length(bytes: usize) -> u32 {
 }
 
 /// The unread rest of a record.
-pub(in crate::kv) struct Body<'a>(pub(in crate::kv) &'a [u8]);
+pub(in crate::kv) struct RecordBody<'a>(pub(in crate::kv) &'a [u8]);
 
-impl Body<'_> {
+impl RecordBody<'_> {
     pub(in crate::kv) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }

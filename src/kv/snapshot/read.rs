@@ -7,15 +7,16 @@ use raftmap_storage::types::Position;
 use thiserror::Error;
 
 use super::format::{
-    Body, FIRST_VERSION, Head, Kind, RECORD_HEADER, VERSION, WITH_TABLES, take_life, take_pair, take_session,
+    FIRST_FORMAT_VERSION, FORMAT_VERSION, HeadRecord, RECORD_HEADER_BYTES, RecordBody, RecordKind,
+    WITH_TABLES_FLAG, take_life, take_pair, take_session,
 };
 use crate::kv::command::SessionId;
 use crate::kv::layers::Layers;
 use crate::kv::limits::Limits;
 use crate::kv::machine::StateMachine;
 use crate::kv::session::Session;
-use crate::kv::store::builder::Builder;
-use crate::kv::store::pairs::Pairs;
+use crate::kv::store::builder::PairStoreBuilder;
+use crate::kv::store::pairs::PairStore;
 use crate::kv::store::ttl::Ttls;
 use crate::kv::transaction::PARTS_MAX;
 
@@ -24,7 +25,7 @@ use crate::kv::transaction::PARTS_MAX;
 pub enum RestoreError {
     /// Written by a later version of this program.
     #[error(
-        "snapshot content has version {found}, this program reads up to {VERSION}: run the version that wrote it"
+        "snapshot content has version {found}, this program reads up to {FORMAT_VERSION}: run the version that wrote it"
     )]
     Version {
         /// The version found.
@@ -65,19 +66,19 @@ pub enum RestoreError {
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[derive(Debug)]
-pub struct Restore {
+pub struct SnapshotDecoder {
     machine: StateMachine,
-    pairs: Builder,
+    pairs: PairStoreBuilder,
     ttls: Ttls,
     version: u8,
-    head: Head,
+    head: HeadRecord,
     /// Whether the map will have its pairs in tables.
     is_for_tables: bool,
     /// Whether the content leaves them out.
     omits_pairs: bool,
     /// What such a content says of the bytes of all keys and values.
     data_bytes: Option<u64>,
-    next: Expected,
+    next: ExpectedItem,
     /// The part of the next header or body received so far.
     pending: Vec<u8>,
     /// Bytes consumed.
@@ -90,13 +91,13 @@ pub struct Restore {
 
 /// A content that was validated, without its pairs.
 #[derive(Debug)]
-pub(crate) struct Outline {
+pub(crate) struct SnapshotOutline {
     map: StateMachine,
     /// The content's length.
     end: u64,
 }
 
-impl Outline {
+impl SnapshotOutline {
     /// A map with the content's counts, sessions and TTLs, in which no lookup finds a pair.
     pub(crate) fn into_map(self) -> StateMachine {
         self.map
@@ -114,57 +115,57 @@ impl Outline {
         self.map.ttl(key)
     }
 
-    /// The check of [`Restore::finish`] that needs the pairs, of which `found` have a TTL.
+    /// The check of [`SnapshotDecoder::finish`] that needs the pairs, of which `found` have a TTL.
     pub(crate) fn check_ttls(&self, found: u64) -> Result<(), RestoreError> {
         if found == self.ttls() {
             Ok(())
         } else {
-            Err(RestoreError::Damaged { at: self.end, what: ABSENT_KEY })
+            Err(RestoreError::Damaged { at: self.end, what: TTL_OF_ABSENT_KEY })
         }
     }
 }
 
-const ABSENT_KEY: &str = "TTL of an absent key";
+const TTL_OF_ABSENT_KEY: &str = "TTL of an absent key";
 
 #[derive(Clone, Copy, Debug)]
-enum Expected {
+enum ExpectedItem {
     Version,
-    Header(Kind),
-    Body(Kind, usize),
+    Header(RecordKind),
+    Body(RecordKind, usize),
     End,
 }
 
-impl Expected {
+impl ExpectedItem {
     fn length(self) -> usize {
         match self {
             Self::Version => 1,
-            Self::Header(_) => RECORD_HEADER,
+            Self::Header(_) => RECORD_HEADER_BYTES,
             Self::Body(_, length) => length,
             Self::End => 0,
         }
     }
 }
 
-impl Default for Restore {
+impl Default for SnapshotDecoder {
     fn default() -> Self {
         Self::new()
     }
 }
 
-impl Restore {
+impl SnapshotDecoder {
     /// A decoder that expects the first byte.
     pub fn new() -> Self {
-        let head = Head::default();
+        let head = HeadRecord::default();
         Self {
             machine: StateMachine::new(head.limits),
-            pairs: Builder::default(),
+            pairs: PairStoreBuilder::default(),
             ttls: Ttls::default(),
-            version: FIRST_VERSION,
+            version: FIRST_FORMAT_VERSION,
             head,
             is_for_tables: false,
             omits_pairs: false,
             data_bytes: None,
-            next: Expected::Version,
+            next: ExpectedItem::Version,
             pending: Vec::new(),
             fed: 0,
             record: 0,
@@ -190,10 +191,10 @@ impl Restore {
         self.feed_passing(bytes, |_| {})
     }
 
-    /// As [`Restore::feed`]. A decoder [`for_tables`](Self::for_tables) passes each pair to `pass`, in key order.
+    /// As [`SnapshotDecoder::feed`]. A decoder [`for_tables`](Self::for_tables) passes each pair to `pass`, in key order.
     ///
     /// # Errors
-    /// As [`Restore::feed`].
+    /// As [`SnapshotDecoder::feed`].
     pub fn feed_passing(
         &mut self,
         bytes: &[u8],
@@ -208,19 +209,19 @@ impl Restore {
     /// Returns the state machine, once the whole content has been fed.
     ///
     /// # Errors
-    /// [`RestoreError::Incomplete`] if the content is truncated, or the error that [`Restore::feed`] returned.
+    /// [`RestoreError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, RestoreError> {
         let (at, map) = (self.record, self.without_tables()?);
-        match map.pairs.ttls.ends.keys().all(|key| map.pairs.tree.get(key).is_some()) {
+        match map.pairs.ttls.expiries.keys().all(|key| map.pairs.tree.get(key).is_some()) {
             true => Ok(map),
-            false => Err(RestoreError::Damaged { at, what: ABSENT_KEY }),
+            false => Err(RestoreError::Damaged { at, what: TTL_OF_ABSENT_KEY }),
         }
     }
 
     /// Checks that a content with all pairs has been fed. Returns the position of its last entry.
     ///
     /// # Errors
-    /// As [`Restore::finish`].
+    /// As [`SnapshotDecoder::finish`].
     pub fn check_whole(&self) -> Result<Position, RestoreError> {
         self.check_fed()?;
         if self.omits_pairs { Err(RestoreError::NeedsTables) } else { Ok(self.head.applied) }
@@ -228,31 +229,31 @@ impl Restore {
 
     /// The position, the limits, and the number and the bytes of the pairs, once a content without pairs has been fed.
     pub(crate) fn summary(&self) -> Result<(Position, Limits, (u64, u64)), RestoreError> {
-        let Head { applied, limits, pairs, .. } = self.head;
+        let HeadRecord { applied, limits, pairs, .. } = self.head;
         self.check_fed().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
     }
 
-    /// As [`Restore::check_whole`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
-    pub(crate) fn finish_without_pairs(self) -> Result<Outline, RestoreError> {
+    /// As [`SnapshotDecoder::check_whole`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
+    pub(crate) fn finish_without_pairs(self) -> Result<SnapshotOutline, RestoreError> {
         self.check_whole()?;
-        Ok(Outline { end: self.record, map: self.without_tables()? })
+        Ok(SnapshotOutline { end: self.record, map: self.without_tables()? })
     }
 
     fn check_fed(&self) -> Result<(), RestoreError> {
         match (&self.failed, self.next) {
             (Some(error), _) => Err(error.clone()),
-            (None, Expected::End) => Ok(()),
-            (None, Expected::Version | Expected::Header(_) | Expected::Body(..)) => {
+            (None, ExpectedItem::End) => Ok(()),
+            (None, ExpectedItem::Version | ExpectedItem::Header(_) | ExpectedItem::Body(..)) => {
                 Err(RestoreError::Incomplete { at: self.fed })
             }
         }
     }
 
-    /// As [`Restore::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first. If
+    /// As [`SnapshotDecoder::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first. If
     /// they do not begin at index 0, the map is of no use before [`StateMachine::stack_on`].
     ///
     /// # Errors
-    /// As [`Restore::finish`].
+    /// As [`SnapshotDecoder::finish`].
     pub fn finish_on(self, tables: Vec<Table>) -> Result<StateMachine, RestoreError> {
         let mut map = self.without_tables()?;
         let (pairs, bytes) = (map.pairs.length as u64, map.pairs.bytes);
@@ -268,7 +269,7 @@ impl Restore {
         self.check_fed()?;
         let pairs = self.pairs.finish();
         let (length, bytes) = (self.head.pairs as usize, self.data_bytes.unwrap_or(pairs.bytes));
-        Ok(StateMachine { pairs: Pairs { ttls: self.ttls, length, bytes, ..pairs }, ..self.machine })
+        Ok(StateMachine { pairs: PairStore { ttls: self.ttls, length, bytes, ..pairs }, ..self.machine })
     }
 
     fn take(&mut self, mut bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
@@ -298,39 +299,40 @@ impl Restore {
     /// Processes the expected item, which `bytes` hold completely.
     fn advance(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
         match self.next {
-            Expected::Version => self.version(bytes),
-            Expected::Header(kind) => self.header(kind, bytes),
-            Expected::Body(kind, _) => {
+            ExpectedItem::Version => self.version(bytes),
+            ExpectedItem::Header(kind) => self.header(kind, bytes),
+            ExpectedItem::Body(kind, _) => {
                 match kind {
-                    Kind::Head => self.head(bytes)?,
-                    Kind::Pair => self.pair(bytes, pass)?,
-                    Kind::Session => self.session(bytes)?,
-                    Kind::Life => self.ttl(bytes)?,
-                    Kind::Tables => {
-                        self.data_bytes =
-                            Some(Body(bytes).u64().ok_or_else(|| self.damaged("no size of the pairs"))?);
+                    RecordKind::Head => self.head(bytes)?,
+                    RecordKind::Pair => self.pair(bytes, pass)?,
+                    RecordKind::Session => self.session(bytes)?,
+                    RecordKind::Ttl => self.ttl(bytes)?,
+                    RecordKind::Tables => {
+                        self.data_bytes = Some(
+                            RecordBody(bytes).u64().ok_or_else(|| self.damaged("no size of the pairs"))?,
+                        );
                     }
                 }
                 self.next = self.following();
                 self.record = self.fed;
                 Ok(())
             }
-            Expected::End => Ok(()),
+            ExpectedItem::End => Ok(()),
         }
     }
 
     /// The next record to expect, according to the counts in the head.
-    fn following(&self) -> Expected {
+    fn following(&self) -> ExpectedItem {
         if self.omits_pairs && self.data_bytes.is_none() {
-            Expected::Header(Kind::Tables)
+            ExpectedItem::Header(RecordKind::Tables)
         } else if !self.omits_pairs && self.pairs.length() < self.head.pairs {
-            Expected::Header(Kind::Pair)
+            ExpectedItem::Header(RecordKind::Pair)
         } else if (self.machine.sessions.len() as u64) < self.head.sessions {
-            Expected::Header(Kind::Session)
-        } else if (self.ttls.ends.len() as u64) < self.head.ttls {
-            Expected::Header(Kind::Life)
+            ExpectedItem::Header(RecordKind::Session)
+        } else if (self.ttls.expiries.len() as u64) < self.head.ttls {
+            ExpectedItem::Header(RecordKind::Ttl)
         } else {
-            Expected::End
+            ExpectedItem::End
         }
     }
 
@@ -339,11 +341,11 @@ impl Restore {
             [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(RestoreError::NeedsTables),
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
-                self.version(&[version - WITH_TABLES])
+                self.version(&[version - WITH_TABLES_FLAG])
             }
-            [version @ FIRST_VERSION..=VERSION] => {
+            [version @ FIRST_FORMAT_VERSION..=FORMAT_VERSION] => {
                 self.version = *version;
-                self.next = Expected::Header(Kind::Head);
+                self.next = ExpectedItem::Header(RecordKind::Head);
                 self.record = self.fed;
                 Ok(())
             }
@@ -352,24 +354,25 @@ impl Restore {
         }
     }
 
-    fn header(&mut self, expected: Kind, bytes: &[u8]) -> Result<(), RestoreError> {
-        let mut header = Body(bytes);
-        let kind = header.array().and_then(|[byte]| Kind::from_byte(byte));
+    fn header(&mut self, expected: RecordKind, bytes: &[u8]) -> Result<(), RestoreError> {
+        let mut header = RecordBody(bytes);
+        let kind = header.array().and_then(|[byte]| RecordKind::from_byte(byte));
         self.check(kind == Some(expected), "unexpected record kind")?;
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
         self.check(length <= expected.body_max(self.version, &self.head.limits), "length over the limits")?;
         // No body is empty, and an empty one would never be complete.
         self.check(length > 0, "empty body")?;
-        self.next = Expected::Body(expected, length);
+        self.next = ExpectedItem::Body(expected, length);
         Ok(())
     }
 
     fn head(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let head = Head::take(self.version, Body(bytes)).ok_or_else(|| self.damaged("wrong head length"))?;
+        let head = HeadRecord::take(self.version, RecordBody(bytes))
+            .ok_or_else(|| self.damaged("wrong head length"))?;
         self.check(head.limits.check_workable().is_ok(), "limits out of range")?;
         self.check(head.sessions <= u64::from(head.limits.sessions), "more sessions than the limits allow")?;
         // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
-        let together = if self.version == FIRST_VERSION { 1 } else { PARTS_MAX as u64 };
+        let together = if self.version == FIRST_FORMAT_VERSION { 1 } else { PARTS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
         self.check(made <= head.applied.index.0, "more records than entries")?;
         self.check(head.ttls <= head.pairs, "more TTLs than pairs")?;
@@ -382,7 +385,7 @@ impl Restore {
     }
 
     fn pair(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
-        let pair = take_pair(Body(bytes)).ok_or_else(|| self.damaged("pair shorter than its key"))?;
+        let pair = take_pair(RecordBody(bytes)).ok_or_else(|| self.damaged("pair shorter than its key"))?;
         let limits = &self.head.limits;
         self.check(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
         self.check(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
@@ -399,7 +402,7 @@ impl Restore {
 
     fn session(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         let (id, session) =
-            take_session(self.version, Body(bytes)).ok_or_else(|| self.damaged("malformed session"))?;
+            take_session(self.version, RecordBody(bytes)).ok_or_else(|| self.damaged("malformed session"))?;
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
         self.check(rises, "sessions out of order")?;
         self.check((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;
@@ -411,8 +414,9 @@ impl Restore {
     }
 
     fn ttl(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let (end, key) = take_life(Body(bytes)).ok_or_else(|| self.damaged("TTL without an expiry time"))?;
-        let rises = self.ttls.ends.get_max().is_none_or(|(last, _)| last[..] < *key);
+        let (end, key) =
+            take_life(RecordBody(bytes)).ok_or_else(|| self.damaged("TTL without an expiry time"))?;
+        let rises = self.ttls.expiries.get_max().is_none_or(|(last, _)| last[..] < *key);
         self.check(rises, "TTLs out of order")?;
         self.ttls.set(key, Some(end));
         Ok(())

@@ -6,15 +6,15 @@ use imbl::ordmap;
 use imbl::shared_ptr::DefaultSharedPtr;
 use raftmap_storage::types::Position;
 
-use super::format::{self, Head, StoredPair, WITH_TABLES, put_life, put_session, put_tables};
+use super::format::{self, HeadRecord, StoredPair, WITH_TABLES_FLAG, put_life, put_session, put_tables};
 use crate::kv::command::{LogTime, SessionId};
-use crate::kv::layers::{Frozen, Layers, ReadResult};
+use crate::kv::layers::{FrozenTree, Layers, ReadResult};
 use crate::kv::machine::StateMachine;
 use crate::kv::query::scan::{Pair, Scan};
 use crate::kv::session::Session;
 use crate::kv::store::key::Key;
-use crate::kv::store::page::{PAGE_BYTES, Page};
-use crate::kv::store::pairs::Pairs;
+use crate::kv::store::page::{PAGE_BYTES, StoredPage};
+use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::{IntoPages, Tree};
 
 /// A chunk ends with the record that fills it to this many bytes.
@@ -43,7 +43,7 @@ impl Image {
     }
 
     /// The frozen tree, if that was frozen at this very position: with the tables before it, it holds all pairs.
-    pub fn frozen(&self) -> Option<&Frozen> {
+    pub fn frozen(&self) -> Option<&FrozenTree> {
         self.machine.frozen().filter(|frozen| frozen.name().through == self.applied().index.0)
     }
 
@@ -54,11 +54,11 @@ impl Image {
     }
 
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
-    pub(crate) fn leased(&self) -> impl Iterator<Item = crate::kv::Leased> {
+    pub(crate) fn leased(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
         self.machine.leased()
     }
 
-    /// The content of a snapshot, for [`Restore`](crate::kv::Restore): never empty, in lazily built chunks of at most 64 KiB plus
+    /// The content of a snapshot, for [`SnapshotDecoder`](crate::kv::SnapshotDecoder): never empty, in lazily built chunks of at most 64 KiB plus
     /// one record. Equal states give equal chunks, whatever their layers. With tables, the chunks wait for the disk.
     pub fn chunks(&self) -> Chunks {
         self.clone().into_chunks()
@@ -74,14 +74,14 @@ impl Image {
     /// The start of that content: its version and its head, whose length depends on the version alone.
     pub(crate) fn head(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
-        Head::of(&self.machine).put(self.machine.version, &mut start);
+        HeadRecord::of(&self.machine).put(self.machine.version, &mut start);
         start
     }
 
     /// The content of a snapshot whose pairs are in tables.
     pub fn into_chunks_without_pairs(mut self) -> Chunks {
-        let mut start = vec![WITH_TABLES + self.machine.version];
-        Head::of(&self.machine).put(self.machine.version, &mut start);
+        let mut start = vec![WITH_TABLES_FLAG + self.machine.version];
+        HeadRecord::of(&self.machine).put(self.machine.version, &mut start);
         put_tables(&mut start, self.machine.data_bytes());
         self.machine.pairs.tree = Tree::default();
         Chunks::new(start, self.machine)
@@ -117,11 +117,11 @@ pub struct Chunks {
     /// The version and the head, or a chunk that has failed halfway: the start of the next chunk.
     start: Vec<u8>,
     pages: IntoPages,
-    page: Page,
+    page: StoredPage,
     /// The bytes of `page` that are in chunks already.
     read: usize,
     /// With layers, in place of the pages: the scan for the next pairs, and the rest of its last page.
-    scan: Option<(Box<Pairs>, Scan)>,
+    scan: Option<(Box<PairStore>, Scan)>,
     scanned: std::vec::IntoIter<Pair>,
     sessions: ordmap::ConsumingIter<SessionId, Arc<Session>, DefaultSharedPtr>,
     ttls: ordmap::ConsumingIter<Key, LogTime, DefaultSharedPtr>,
@@ -129,16 +129,16 @@ pub struct Chunks {
 
 impl Chunks {
     fn new(start: Vec<u8>, machine: StateMachine) -> Self {
-        let Pairs { tree, layers, ttls, .. } = machine.pairs;
+        let PairStore { tree, layers, ttls, .. } = machine.pairs;
         Self {
             start,
             pages: if layers.is_some() { Tree::default() } else { tree }.into_pages(),
-            page: Page::default(),
+            page: StoredPage::default(),
             read: 0,
             scan: None,
             scanned: Vec::new().into_iter(),
             sessions: machine.sessions.table.into_iter(),
-            ttls: ttls.ends.into_iter(),
+            ttls: ttls.expiries.into_iter(),
         }
     }
 
@@ -165,7 +165,7 @@ impl Chunks {
         if !unread.is_empty() && chunk.len() + unread.len() <= CHUNK_BYTES {
             chunk.extend_from_slice(unread);
             self.read += unread.len();
-        } else if let Some(pair) = format::Pairs(unread).next() {
+        } else if let Some(pair) = format::PairRecords(unread).next() {
             pair.put(chunk);
             self.read += pair.length();
         } else if let Some(Pair { key, value, version }) = self.next_scanned()? {

@@ -3,32 +3,32 @@
 use std::fmt;
 
 use super::key::Key;
-use super::page::{PAGE_BYTES, Page};
-use super::pairs::Pairs;
+use super::page::{PAGE_BYTES, StoredPage};
+use super::pairs::PairStore;
 use super::separators;
 use super::tree::Tree;
 use crate::kv::snapshot::format::StoredPair;
 
 /// Bulk-loads pairs in ascending key order: fills pages one by one, then builds the tree over them.
 #[derive(Default)]
-pub(in crate::kv) struct Builder {
+pub(in crate::kv) struct PairStoreBuilder {
     /// Everything except the tree.
-    pairs: Pairs,
+    pairs: PairStore,
     /// Finished pages, each with its separator from the page before.
-    pages: Vec<(Key, Page)>,
+    pages: Vec<(Key, StoredPage)>,
     /// The records of the page being filled.
     filling: Vec<u8>,
     last_key: Vec<u8>,
 }
 
 /// Prints counts only.
-impl fmt::Debug for Builder {
+impl fmt::Debug for PairStoreBuilder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Builder").field("keys", &self.pairs.length).finish_non_exhaustive()
     }
 }
 
-impl Builder {
+impl PairStoreBuilder {
     pub(in crate::kv) fn length(&self) -> u64 {
         self.pairs.length as u64
     }
@@ -38,7 +38,7 @@ impl Builder {
         &self.last_key
     }
 
-    /// Adds a pair whose key is after [`Builder::last_key`].
+    /// Adds a pair whose key is after [`PairStoreBuilder::last_key`].
     pub(in crate::kv) fn push(&mut self, pair: StoredPair<'_>) {
         if self.filling.len() + pair.length() > PAGE_BYTES {
             self.end_page();
@@ -47,7 +47,7 @@ impl Builder {
         self.count(pair);
     }
 
-    /// As [`Builder::push`], for a pair that goes into a table instead.
+    /// As [`PairStoreBuilder::push`], for a pair that goes into a table instead.
     pub(in crate::kv) fn count(&mut self, pair: StoredPair<'_>) {
         self.pairs.length += 1;
         self.pairs.bytes += (pair.key.len() + pair.value.len()) as u64;
@@ -57,15 +57,15 @@ impl Builder {
 
     fn end_page(&mut self) {
         if !self.filling.is_empty() {
-            let page = Page::copy(&self.filling);
+            let page = StoredPage::copy(&self.filling);
             let before = self.pages.last().map_or(&[][..], |(_, page)| page.last_key());
             self.pages.push((separators::between(before, page.first_key()), page));
             self.filling.clear();
         }
     }
 
-    pub(in crate::kv) fn finish(mut self) -> Pairs {
+    pub(in crate::kv) fn finish(mut self) -> PairStore {
         self.end_page();
-        Pairs { tree: Tree::build(self.pages), ..self.pairs }
+        PairStore { tree: Tree::build(self.pages), ..self.pairs }
     }
 }

@@ -1,8 +1,8 @@
 //! The map's size as the quota counts it, and by how much a write would change that.
 
-use super::pairs::Pairs;
+use super::pairs::PairStore;
 use crate::kv::command::Request;
-use crate::kv::command_ref::{Change, Verb};
+use crate::kv::command_ref::{CommandRef, CommandVerb};
 use crate::kv::encoded::{StepRef, StepVerb};
 use crate::kv::layers::ReadResult;
 use crate::kv::machine::StateMachine;
@@ -12,9 +12,9 @@ use crate::kv::snapshot::format::StoredPair;
 use crate::kv::transaction::{Condition, PUSHED_DIGITS};
 
 /// The overhead of a pair: its header, and its share of a page and of the tree.
-pub(in crate::kv) const PAIR_BYTES: u64 = 64;
+pub(in crate::kv) const PAIR_FOOTPRINT_BYTES: u64 = 64;
 /// The overhead of a TTL, in addition to two more copies of its key.
-const TTL_BYTES: u64 = 160;
+const TTL_FOOTPRINT_BYTES: u64 = 160;
 /// Digits of the longest number that an addition stores.
 const NUMBER_DIGITS: u64 = 20;
 
@@ -32,12 +32,12 @@ pub struct Growth {
     /// Keys and values do not grow on balance: `net` is the overhead of TTLs.
     pub adds_only_ttls: bool,
     /// The state of its conditions.
-    pub conditions: Conditions,
+    pub conditions: ConditionState,
 }
 
 /// Whether the conditions of a write are met.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Conditions {
+pub enum ConditionState {
     /// They are met now.
     #[default]
     Met,
@@ -47,17 +47,19 @@ pub enum Conditions {
     Outdated,
 }
 
-impl Pairs {
+impl PairStore {
     fn footprint(&self) -> u64 {
-        self.footprint_without_ttls() + self.ttls.ends.len() as u64 * TTL_BYTES + 2 * self.ttls.key_bytes
+        self.footprint_without_ttls()
+            + self.ttls.expiries.len() as u64 * TTL_FOOTPRINT_BYTES
+            + 2 * self.ttls.key_bytes
     }
 
     fn footprint_without_ttls(&self) -> u64 {
-        self.bytes + self.length as u64 * PAIR_BYTES
+        self.bytes + self.length as u64 * PAIR_FOOTPRINT_BYTES
     }
 
     fn footprint_of(&self, key: &[u8]) -> ReadResult<u64> {
-        Ok(self.find(key)?.map_or(0, |pair| (key.len() + pair.value_length()) as u64 + PAIR_BYTES))
+        Ok(self.find(key)?.map_or(0, |pair| (key.len() + pair.value_length()) as u64 + PAIR_FOOTPRINT_BYTES))
     }
 }
 
@@ -65,10 +67,11 @@ impl Operation<'_> {
     /// An upper bound of this write's [`Growth`], whatever the map holds.
     pub(crate) fn growth_bound(&self) -> u64 {
         match self {
-            Self::Command(Change { verb: Verb::Delete, .. }) => 0,
-            Self::Command(_) => self.length() as u64 + PAIR_BYTES,
+            Self::Command(CommandRef { verb: CommandVerb::Delete, .. }) => 0,
+            Self::Command(_) => self.length() as u64 + PAIR_FOOTPRINT_BYTES,
             Self::Transaction(transaction) => {
-                let each = PAIR_BYTES + TTL_BYTES + NUMBER_DIGITS + 3 * PUSHED_DIGITS as u64;
+                let each =
+                    PAIR_FOOTPRINT_BYTES + TTL_FOOTPRINT_BYTES + NUMBER_DIGITS + 3 * PUSHED_DIGITS as u64;
                 transaction.steps().map(|step| 3 * step.length() as u64 + each).sum()
             }
         }
@@ -77,7 +80,7 @@ impl Operation<'_> {
     /// Whether it may store a value.
     pub(crate) fn stores_values(&self) -> bool {
         match self {
-            Self::Command(change) => change.verb != Verb::Delete,
+            Self::Command(change) => change.verb != CommandVerb::Delete,
             Self::Transaction(transaction) => transaction
                 .steps()
                 .any(|step| !matches!(step.verb, StepVerb::Delete | StepVerb::Clear(_) | StepVerb::Touch)),
@@ -94,7 +97,7 @@ impl Operation<'_> {
     /// thousand tombstones.
     pub(crate) fn is_amplifying(&self) -> bool {
         match self {
-            Self::Command(change) => change.verb == Verb::Append,
+            Self::Command(change) => change.verb == CommandVerb::Append,
             Self::Transaction(transaction) => {
                 transaction.steps().any(|step| matches!(step.verb, StepVerb::Append | StepVerb::Clear(_)))
             }
@@ -111,10 +114,10 @@ impl StateMachine {
     /// An upper bound of what a write adds to [`ttl_bytes`](Self::ttl_bytes) if it is applied next.
     pub(crate) fn ttl_growth(&self, operation: Operation<'_>) -> u64 {
         let Operation::Transaction(transaction) = operation else { return 0 };
-        let with_ttl = transaction.steps().filter(|step| step.life_ms.is_some());
+        let with_ttl = transaction.steps().filter(|step| step.ttl_ms.is_some());
         let new = with_ttl
-            .filter(|step| step.verb == StepVerb::Insert || !self.pairs.ttls.ends.contains_key(step.key));
-        new.map(|step| TTL_BYTES + 2 * (step.key.len() + PUSHED_DIGITS) as u64).sum()
+            .filter(|step| step.verb == StepVerb::Insert || !self.pairs.ttls.expiries.contains_key(step.key));
+        new.map(|step| TTL_FOOTPRINT_BYTES + 2 * (step.key.len() + PUSHED_DIGITS) as u64).sum()
     }
 
     /// Bytes of all keys and values, plus the overhead of each pair and each TTL.
@@ -139,10 +142,10 @@ impl StateMachine {
         trial.layers.iter_mut().for_each(|layers| layers.index = version);
         match request {
             Request::Write { write, .. } if !self.sessions.has_executed(write.id) => {
-                let mut change = Change::from(&write.command);
-                if let Verb::CompareAndPut { version } = change.verb {
+                let mut change = CommandRef::from(&write.command);
+                if let CommandVerb::CompareAndPut { version } = change.verb {
                     conditions.push(Condition::at(change.key, version));
-                    change.verb = Verb::Put;
+                    change.verb = CommandVerb::Put;
                 }
                 trial.execute(change, version, &self.limits, &mut observer)?;
             }
@@ -173,18 +176,18 @@ impl StateMachine {
         Ok(Growth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
     }
 
-    fn state_of(&self, conditions: &[Condition]) -> ReadResult<Conditions> {
+    fn state_of(&self, conditions: &[Condition]) -> ReadResult<ConditionState> {
         if self.pairs.first_unmet(conditions)?.is_none() {
-            return Ok(Conditions::Met);
+            return Ok(ConditionState::Met);
         }
         for condition in conditions {
             if let Condition::At { key, version } = condition
                 && (1..=self.applied.index.0).contains(version)
                 && self.pairs.version(key)? != *version
             {
-                return Ok(Conditions::Outdated);
+                return Ok(ConditionState::Outdated);
             }
         }
-        Ok(Conditions::Unmet)
+        Ok(ConditionState::Unmet)
     }
 }

@@ -6,13 +6,13 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 /// The longest short key: a UUID as text is one.
-const SHORT_MAX: usize = 30;
+const INLINE_KEY_BYTES_MAX: usize = 30;
 
 /// A key or a part of one, ordered by its bytes. Short keys are stored inline, so that a comparison follows no pointer. Long keys
 /// are shared, so that nodes are cheap to copy during a snapshot.
 #[derive(Clone, Debug)]
 pub(in crate::kv) enum Key {
-    Short { length: u8, bytes: [u8; SHORT_MAX] },
+    Short { length: u8, bytes: [u8; INLINE_KEY_BYTES_MAX] },
     Long(Arc<[u8]>),
 }
 
@@ -25,7 +25,7 @@ impl Default for Key {
 impl Key {
     /// An owned copy, which keeps no larger buffer alive.
     pub(in crate::kv) fn copy(key: &[u8]) -> Self {
-        let mut bytes = [0; SHORT_MAX];
+        let mut bytes = [0; INLINE_KEY_BYTES_MAX];
         match bytes.get_mut(..key.len()) {
             Some(place) => {
                 place.copy_from_slice(key);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use bytes::{BufMut, Bytes};
 
-use crate::kv::snapshot::format::{Pairs, StoredPair};
+use crate::kv::snapshot::format::{PairRecords, StoredPair};
 
 /// The maximum page size; a longer pair gets its own page. Writes during a snapshot copy each page once, so larger pages make
 /// them more expensive; smaller pages have more memory overhead.
@@ -20,9 +20,9 @@ const ALLOCATION_BYTES: usize = 32;
 
 /// Pair records in ascending key order.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct Page(Arc<[u8]>);
+pub(in crate::kv) struct StoredPage(Arc<[u8]>);
 
-impl Page {
+impl StoredPage {
     /// Copies pair records, which must be in ascending key order.
     pub(in crate::kv) fn copy(pairs: &[u8]) -> Self {
         Self(pairs.into())
@@ -80,8 +80,8 @@ impl Page {
         start.iter().step_by(CACHE_LINE_BYTES).fold(last, |sum, byte| sum ^ byte).into()
     }
 
-    pub(in crate::kv) fn pairs(&self) -> Pairs<'_> {
-        Pairs(&self.0)
+    pub(in crate::kv) fn pairs(&self) -> PairRecords<'_> {
+        PairRecords(&self.0)
     }
 
     /// Empty where there is none.
@@ -95,7 +95,7 @@ impl Page {
     }
 
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<StoredPair<'_>> {
-        Pairs(&self.0[self.place(key)]).next()
+        PairRecords(&self.0[self.place(key)]).next()
     }
 
     /// The value of a pair in this page: shared if it is most of the page, otherwise copied so as not to keep the page alive.
@@ -116,15 +116,15 @@ impl Page {
     /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
     /// if any, and the pages split off, which belong after this one.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
-        let (place, length) = (self.place(pair.key), pair.length());
-        let replaced = (pair.value.len() + place.len()).checked_sub(length).filter(|_| !place.is_empty());
-        if place.len() == length
+        let (range, length) = (self.place(pair.key), pair.length());
+        let replaced = (pair.value.len() + range.len()).checked_sub(length).filter(|_| !range.is_empty());
+        if range.len() == length
             && let Some(page) = Arc::get_mut(&mut self.0)
         {
-            pair.put(&mut &mut page[place]);
+            pair.put(&mut &mut page[range]);
             return (replaced, [None, None]);
         }
-        let (before, after) = (&self.0[..place.start], &self.0[place.end..]);
+        let (before, after) = (&self.0[..range.start], &self.0[range.end..]);
         let kept = |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::copy(part) };
         let fits = |others: usize| others == 0 || others + length <= PAGE_BYTES;
         // Split at the new pair, so that inserts in ascending order leave full pages untouched.
@@ -142,16 +142,16 @@ impl Page {
     }
 
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
-        let place = self.place(key);
-        if !place.is_empty() {
-            self.0 = [&self.0[..place.start], &self.0[place.end..]].concat().into();
+        let range = self.place(key);
+        if !range.is_empty() {
+            self.0 = [&self.0[..range.start], &self.0[range.end..]].concat().into();
         }
     }
 
     /// The records below `first` and those above `last`, unless others lie between them.
     pub(in crate::kv) fn around(&self, first: &[u8], last: &[u8]) -> Option<(&[u8], &[u8])> {
         let (before, after) = self.0.split_at(self.place(first).start);
-        Pairs(after).next().is_none_or(|next| next.key > last).then_some((before, after))
+        PairRecords(after).next().is_none_or(|next| next.key > last).then_some((before, after))
     }
 
     /// The byte range of the record of `key`; if it is absent, an empty range at the insertion point.

@@ -10,8 +10,8 @@ use super::tree::Tree;
 use super::ttl::Ttls;
 use crate::codec::octets;
 use crate::kv::command::{LogTime, Reply};
-use crate::kv::command_ref::{Change, Verb};
-use crate::kv::layers::{Found, Layers, ReadResult};
+use crate::kv::command_ref::{CommandRef, CommandVerb};
+use crate::kv::layers::{FoundPair, Layers, ReadResult};
 use crate::kv::limits::Limits;
 use crate::kv::query::history::{Effect, Observer};
 use crate::kv::snapshot::format::StoredPair;
@@ -28,7 +28,7 @@ pub struct Versioned {
 
 /// After a change has failed to read a table, the pairs are in no defined state.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct Pairs {
+pub(in crate::kv) struct PairStore {
     /// All pairs; with `layers`, those that have changed since the last freeze.
     pub(in crate::kv) tree: Tree,
     pub(in crate::kv) layers: Option<Layers>,
@@ -40,11 +40,11 @@ pub(in crate::kv) struct Pairs {
     pub(in crate::kv) ttls: Ttls,
 }
 
-impl Pairs {
+impl PairStore {
     #[inline]
-    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<Found<'_>>> {
+    pub(in crate::kv) fn find(&self, key: &[u8]) -> ReadResult<Option<FoundPair<'_>>> {
         match (self.tree.get(key), &self.layers) {
-            (Some((page, pair)), _) => Ok(Some(Found::InTree(page, pair))),
+            (Some((page, pair)), _) => Ok(Some(FoundPair::InTree(page, pair))),
             (None, Some(layers)) => layers.find(key),
             (None, None) => Ok(None),
         }
@@ -74,7 +74,7 @@ impl Pairs {
     /// Executes one change for the entry at index `version`.
     pub(in crate::kv) fn execute(
         &mut self,
-        change: Change<'_>,
+        change: CommandRef<'_>,
         version: u64,
         limits: &Limits,
         observer: &mut impl Observer,
@@ -82,16 +82,16 @@ impl Pairs {
         if let Err(error) = change.check(limits) {
             return Ok(Reply::OutsideLimits(error));
         }
-        let Change { verb, key, value } = change;
+        let CommandRef { verb, key, value } = change;
         Ok(match verb {
-            Verb::Put => {
+            CommandVerb::Put => {
                 self.store(key, value, version, observer)?;
                 self.let_live(key, None);
                 Reply::Put { version }
             }
-            Verb::Append => self.append(key, value, version, limits, observer)?,
-            Verb::Delete => Reply::Delete { existed: self.remove(key, observer)? },
-            Verb::CompareAndPut { version: expected } => {
+            CommandVerb::Append => self.append(key, value, version, limits, observer)?,
+            CommandVerb::Delete => Reply::Delete { existed: self.remove(key, observer)? },
+            CommandVerb::CompareAndPut { version: expected } => {
                 let current = self.version(key)?;
                 if current != expected {
                     return Ok(Reply::Mismatch { current });

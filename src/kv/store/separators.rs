@@ -5,21 +5,21 @@
 use super::key::Key;
 
 /// Children of a branch, at most.
-pub(super) const WIDTH: usize = 64;
+pub(super) const BRANCH_CHILDREN_MAX: usize = 64;
 /// Bytes of a key in its head. The eighth byte of the number is their count.
 const HEAD_BYTES: usize = 7;
 /// Heads in a cache line.
-const LINE: usize = 8;
+const HEADS_PER_CACHE_LINE: usize = 8;
 /// The head of an unused slot, above that of any key.
-const UNUSED: u64 = u64::MAX;
+const UNUSED_HEAD: u64 = u64::MAX;
 
-/// Keys in ascending order: fewer than [`WIDTH`], except in a branch that is about to be split.
+/// Keys in ascending order: fewer than [`BRANCH_CHILDREN_MAX`], except in a branch that is about to be split.
 #[derive(Clone, Debug)]
 pub(super) struct Separators {
     prefix: Key,
     length: usize,
-    /// [`UNUSED`] from `length` on. The last slot is the spare for a page that splits in three.
-    heads: [u64; WIDTH + 1],
+    /// [`UNUSED_HEAD`] from `length` on. The last slot is the spare for a page that splits in three.
+    heads: [u64; BRANCH_CHILDREN_MAX + 1],
     /// One for each separator, or none while all tails are empty.
     tails: Vec<Key>,
 }
@@ -54,7 +54,7 @@ impl Separators {
     pub(super) fn of(keys: &[Key]) -> Self {
         let ends = keys.first().zip(keys.last());
         let prefix = ends.map(|(first, last)| Key::copy(&first[..common_length(first, last)]));
-        let (prefix, heads) = (prefix.unwrap_or_default(), [UNUSED; WIDTH + 1]);
+        let (prefix, heads) = (prefix.unwrap_or_default(), [UNUSED_HEAD; BRANCH_CHILDREN_MAX + 1]);
         let mut separators = Self { prefix, length: 0, heads, tails: Vec::new() };
         keys.iter().enumerate().for_each(|(at, key)| separators.insert(at, key));
         separators
@@ -78,8 +78,12 @@ impl Separators {
         };
         let (head, tail) = cut(rest);
         // One head of each cache line, then one line. A binary search would wait for each line in turn.
-        let line = LINE * (1..WIDTH / LINE).filter(|line| self.heads[line * LINE] <= head).count();
-        let end = line + self.heads[line..line + LINE].iter().filter(|other| **other <= head).count();
+        let line = HEADS_PER_CACHE_LINE
+            * (1..BRANCH_CHILDREN_MAX / HEADS_PER_CACHE_LINE)
+                .filter(|line| self.heads[line * HEADS_PER_CACHE_LINE] <= head)
+                .count();
+        let end = line
+            + self.heads[line..line + HEADS_PER_CACHE_LINE].iter().filter(|other| **other <= head).count();
         if self.tails.is_empty() || self.heads[..end].last() != Some(&head) {
             return end;
         }
@@ -89,7 +93,7 @@ impl Separators {
 
     /// Reads each cache line that a search needs. The result means nothing.
     pub(super) fn touch(&self) -> usize {
-        let heads = self.heads.iter().step_by(LINE).fold(0, |sum, head| sum ^ head);
+        let heads = self.heads.iter().step_by(HEADS_PER_CACHE_LINE).fold(0, |sum, head| sum ^ head);
         heads as usize ^ self.prefix.len() ^ self.tails.len()
     }
 
@@ -114,7 +118,7 @@ impl Separators {
     pub(super) fn remove(&mut self, at: usize) {
         self.heads.copy_within(at + 1..self.length, at);
         self.length -= 1;
-        self.heads[self.length] = UNUSED;
+        self.heads[self.length] = UNUSED_HEAD;
         if !self.tails.is_empty() {
             self.tails.remove(at);
             self.tails.shrink_to_fit();

@@ -15,25 +15,25 @@ use std::{iter, mem, slice, vec};
 use smallvec::SmallVec;
 
 use super::key::Key;
-use super::page::{PAGE_BYTES, Page};
-use super::separators::{self, Separators, WIDTH};
+use super::page::{PAGE_BYTES, StoredPage};
+use super::separators::{self, BRANCH_CHILDREN_MAX, Separators};
 use crate::kv::snapshot::format::StoredPair;
 
 /// Keys that a prefetch takes down the tree together, at most.
 pub const PREFETCH_KEYS: usize = 16;
 
 /// A pair, and the page that stores it.
-pub(in crate::kv) type Located<'a> = (&'a Page, StoredPair<'a>);
+pub(in crate::kv) type Located<'a> = (&'a StoredPage, StoredPair<'a>);
 
 #[derive(Clone, Debug)]
 pub(in crate::kv) struct Tree {
     root: Arc<Branch>,
-    pub(in crate::kv) retained: Retained,
+    pub(in crate::kv) retained: RetainedMemory,
 }
 
 /// Counts the memory that writes leave to read snapshots.
 #[derive(Clone, Debug, Default)]
-pub(in crate::kv) struct Retained {
+pub(in crate::kv) struct RetainedMemory {
     /// The root of the newest read snapshot. What an older one still shares with the map, this one holds too.
     newest: Weak<Branch>,
     /// Bytes of the pages and branches that were replaced while a read snapshot held them. No snapshot keeps more alive than this
@@ -41,7 +41,7 @@ pub(in crate::kv) struct Retained {
     pub(in crate::kv) bytes: u64,
 }
 
-impl Retained {
+impl RetainedMemory {
     /// Sets the newest read snapshot's clone of the tree.
     pub(in crate::kv) fn set_newest(&mut self, newest: Option<&Tree>) {
         self.newest = newest.map_or_else(Weak::new, |tree| Arc::downgrade(&tree.root));
@@ -57,7 +57,7 @@ impl Retained {
     }
 
     #[inline]
-    fn held_of_page(&self, page: &Page) -> u64 {
+    fn held_of_page(&self, page: &StoredPage) -> u64 {
         let is_held = |root: Arc<Branch>| root.page(page.first_key()).is_some_and(|held| held.is(page));
         if page.holders() > 1 && self.newest.upgrade().is_some_and(is_held) { page.memory() } else { 0 }
     }
@@ -66,12 +66,12 @@ impl Retained {
     fn held_of_branch(&self, branch: &Arc<Branch>) -> u64 {
         // If the snapshot has the branch, any key below it leads there.
         let is_held = |root: Arc<Branch>| {
-            let key = branch.page(&[]).map_or(&[][..], Page::first_key);
-            let mut way = iter::successors(Some(&root), |above| match above.child(key)? {
+            let key = branch.page(&[]).map_or(&[][..], StoredPage::first_key);
+            let mut path = iter::successors(Some(&root), |above| match above.child(key)? {
                 Child::Branch(below) => Some(below),
                 Child::Page(_) => None,
             });
-            way.any(|held| Arc::ptr_eq(held, branch))
+            path.any(|held| Arc::ptr_eq(held, branch))
         };
         if Arc::strong_count(branch) > 1 && self.newest.upgrade().is_some_and(is_held) {
             branch.memory()
@@ -85,34 +85,34 @@ impl Retained {
 struct Branch {
     /// One between each two children: above all keys of the left, and at most the first key of the right.
     separators: Separators,
-    /// At most [`WIDTH`], without spare capacity.
+    /// At most [`BRANCH_CHILDREN_MAX`], without spare capacity.
     children: Vec<Child>,
 }
 
 #[derive(Clone, Debug)]
 enum Child {
     Branch(Arc<Branch>),
-    Page(Page),
+    Page(StoredPage),
 }
 
 impl Default for Tree {
     fn default() -> Self {
-        Self { root: Branch::new(&[], Vec::new()), retained: Retained::default() }
+        Self { root: Branch::new(&[], Vec::new()), retained: RetainedMemory::default() }
     }
 }
 
 impl Tree {
     /// Builds a tree from pages in ascending order, each with its separator from the page before.
-    pub(in crate::kv) fn build(pages: Vec<(Key, Page)>) -> Self {
+    pub(in crate::kv) fn build(pages: Vec<(Key, StoredPage)>) -> Self {
         let mut level = branches(pages.into_iter().map(|(from, page)| (from, Child::Page(page))));
         while level.len() > 1 {
             level = branches(level.into_iter().map(|(from, branch)| (from, Child::Branch(branch))));
         }
-        level.pop().map(|(_, root)| Self { root, retained: Retained::default() }).unwrap_or_default()
+        level.pop().map(|(_, root)| Self { root, retained: RetainedMemory::default() }).unwrap_or_default()
     }
 
     /// The page that would hold `key`.
-    pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&Page> {
+    pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&StoredPage> {
         self.root.page(key)
     }
 
@@ -144,20 +144,20 @@ impl Tree {
     /// Brings the branches and pages of the first [`PREFETCH_KEYS`] keys into the cache, level by level.
     pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
         let start = |key| Some((key, self.root.child(key)?));
-        let mut ways: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).filter_map(start).collect();
-        while let Some((_, Child::Branch(_))) = ways.first() {
-            touch(ways.iter().map(|(_, child)| match child {
+        let mut paths: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).filter_map(start).collect();
+        while let Some((_, Child::Branch(_))) = paths.first() {
+            touch(paths.iter().map(|(_, child)| match child {
                 Child::Branch(branch) => branch.separators.touch() ^ child.holders(),
                 Child::Page(_) => 0,
             }));
-            for (key, child) in &mut ways {
+            for (key, child) in &mut paths {
                 if let Child::Branch(branch) = child {
                     *child = branch.child(key).unwrap_or(child);
                 }
             }
         }
-        touch(ways.iter().map(|(_, child)| child.holders()));
-        touch(ways.iter().map(|(_, child)| child.touch_page()));
+        touch(paths.iter().map(|(_, child)| child.holders()));
+        touch(paths.iter().map(|(_, child)| child.touch_page()));
     }
 
     /// Stores a pair and returns the old value's length, if any.
@@ -175,7 +175,7 @@ impl Tree {
     }
 
     fn split_root_if_wide(&mut self) {
-        if self.root.children.len() > WIDTH {
+        if self.root.children.len() > BRANCH_CHILDREN_MAX {
             let (separator, right) = Arc::make_mut(&mut self.root).split();
             self.root = Branch::new(&[separator], vec![Child::Branch(Arc::clone(&self.root)), right]);
         }
@@ -190,37 +190,40 @@ impl Tree {
 
     /// The pages in order, starting with the one that would hold `key`.
     pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> Pages<'_> {
-        let (mut way, mut branch) = (Vec::new(), &self.root);
+        let (mut path, mut branch) = (Vec::new(), &self.root);
         loop {
             let rest = &branch.children[branch.separators.place(key)..];
             let [Child::Branch(below), later @ ..] = rest else {
-                way.push(rest.iter());
-                return Pages { way };
+                path.push(rest.iter());
+                return Pages { path };
             };
-            way.push(later.iter());
+            path.push(later.iter());
             branch = below;
         }
     }
 
     /// The pages in descending order, starting with the one that would hold `key`, or with the last.
-    pub(in crate::kv) fn pages_back_from(&self, key: Option<&[u8]>) -> impl Iterator<Item = &Page> + use<'_> {
-        let (mut way, mut branch) = (Vec::new(), &self.root);
+    pub(in crate::kv) fn pages_back_from(
+        &self,
+        key: Option<&[u8]>,
+    ) -> impl Iterator<Item = &StoredPage> + use<'_> {
+        let (mut path, mut branch) = (Vec::new(), &self.root);
         loop {
             let through = key.and_then(|key| branch.children.get(..=branch.separators.place(key)));
             let rest = through.unwrap_or(&branch.children);
             let [earlier @ .., Child::Branch(below)] = rest else {
-                way.push(rest.iter());
+                path.push(rest.iter());
                 break;
             };
-            way.push(earlier.iter());
+            path.push(earlier.iter());
             branch = below;
         }
         iter::from_fn(move || {
             loop {
-                match way.last_mut()?.next_back() {
-                    Some(Child::Branch(branch)) => way.push(branch.children.iter()),
+                match path.last_mut()?.next_back() {
+                    Some(Child::Branch(branch)) => path.push(branch.children.iter()),
                     Some(Child::Page(page)) => return Some(page),
-                    None => _ = way.pop(),
+                    None => _ = path.pop(),
                 }
             }
         })
@@ -228,7 +231,7 @@ impl Tree {
 
     /// All pages in order. The iterator keeps none that it has passed.
     pub(in crate::kv) fn into_pages(self) -> IntoPages {
-        IntoPages { way: vec![vec![Child::Branch(self.root)].into_iter()] }
+        IntoPages { path: vec![vec![Child::Branch(self.root)].into_iter()] }
     }
 
     /// The number of branches, each checked against the rules of the tree.
@@ -238,7 +241,7 @@ impl Tree {
         while !level.is_empty() {
             count += level.len();
             for branch in &level {
-                assert!(branch.children.len() <= WIDTH);
+                assert!(branch.children.len() <= BRANCH_CHILDREN_MAX);
                 assert_eq!(branch.separators.keys().len(), branch.children.len().saturating_sub(1));
             }
             let children = level.iter().flat_map(|branch| &branch.children);
@@ -256,7 +259,7 @@ impl Tree {
 }
 
 /// The branch, copied first if a clone of the tree holds it too.
-fn writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut Retained) -> &'a mut Branch {
+fn writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut RetainedMemory) -> &'a mut Branch {
     retained.bytes += retained.held_of_branch(branch);
     Arc::make_mut(branch)
 }
@@ -269,7 +272,7 @@ fn touch(values: impl Iterator<Item = usize>) {
 /// Gathers one level into full branches. Each child and each branch comes with its separator from the one before.
 fn branches(mut level: impl Iterator<Item = (Key, Child)>) -> Vec<(Key, Arc<Branch>)> {
     let next = || {
-        let (keys, children): (Vec<_>, _) = level.by_ref().take(WIDTH).unzip();
+        let (keys, children): (Vec<_>, _) = level.by_ref().take(BRANCH_CHILDREN_MAX).unzip();
         let (from, separators) = keys.split_first()?;
         Some((from.clone(), Branch::new(separators, children)))
     };
@@ -288,7 +291,7 @@ impl Branch {
 
     /// The page below this branch that would hold `key`.
     #[inline]
-    fn page(&self, key: &[u8]) -> Option<&Page> {
+    fn page(&self, key: &[u8]) -> Option<&StoredPage> {
         let mut branch = self;
         loop {
             match branch.child(key)? {
@@ -304,13 +307,13 @@ impl Branch {
     }
 
     /// Returns the old value's length. The caller splits a branch that has become too wide.
-    fn put(&mut self, pair: StoredPair<'_>, retained: &mut Retained) -> Option<usize> {
+    fn put(&mut self, pair: StoredPair<'_>, retained: &mut RetainedMemory) -> Option<usize> {
         let at = self.separators.place(pair.key);
         let replaced = match self.children.get_mut(at) {
             Some(Child::Branch(below)) => {
                 let below = writable(below, retained);
                 let replaced = below.put(pair, retained);
-                if below.children.len() > WIDTH {
+                if below.children.len() > BRANCH_CHILDREN_MAX {
                     let (separator, right) = below.split();
                     self.insert_after(at, &separator, right);
                 }
@@ -336,7 +339,7 @@ impl Branch {
                 replaced
             }
             None => {
-                self.children = vec![Child::Page(Page::default())];
+                self.children = vec![Child::Page(StoredPage::default())];
                 return self.put(pair, retained);
             }
         };
@@ -346,7 +349,7 @@ impl Branch {
         replaced
     }
 
-    fn remove(&mut self, key: &[u8], retained: &mut Retained) {
+    fn remove(&mut self, key: &[u8], retained: &mut RetainedMemory) {
         let at = self.separators.place(key);
         match self.children.get_mut(at) {
             Some(Child::Branch(below)) => writable(below, retained).remove(key, retained),
@@ -369,7 +372,7 @@ impl Branch {
     }
 
     /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
-    fn mend(&mut self, at: usize, retained: &mut Retained) {
+    fn mend(&mut self, at: usize, retained: &mut RetainedMemory) {
         let (fill, limit) = self.children[at].fill();
         if fill == 0 {
             return self.remove_child(at);
@@ -432,7 +435,7 @@ impl Child {
     /// The size and its limit: in children for a branch, in bytes for a page.
     fn fill(&self) -> (usize, usize) {
         match self {
-            Self::Branch(branch) => (branch.children.len(), WIDTH),
+            Self::Branch(branch) => (branch.children.len(), BRANCH_CHILDREN_MAX),
             Self::Page(page) => (page.records().len(), PAGE_BYTES),
         }
     }
@@ -456,22 +459,22 @@ impl Child {
 /// The pages of a [`Tree`] in order.
 pub(in crate::kv) struct Pages<'a> {
     /// The remaining children of each branch on the path from the root.
-    way: Vec<slice::Iter<'a, Child>>,
+    path: Vec<slice::Iter<'a, Child>>,
 }
 
 impl<'a> Iterator for Pages<'a> {
-    type Item = &'a Page;
+    type Item = &'a StoredPage;
 
-    fn next(&mut self) -> Option<&'a Page> {
+    fn next(&mut self) -> Option<&'a StoredPage> {
         loop {
-            match self.way.last_mut()?.next() {
+            match self.path.last_mut()?.next() {
                 Some(Child::Branch(branch)) => {
                     touch(branch.children.iter().map(Child::holders));
-                    self.way.push(branch.children.iter());
+                    self.path.push(branch.children.iter());
                 }
                 Some(Child::Page(page)) => return Some(page),
                 None => {
-                    self.way.pop();
+                    self.path.pop();
                 }
             }
         }
@@ -481,23 +484,23 @@ impl<'a> Iterator for Pages<'a> {
 /// The pages of a [`Tree`] that is consumed.
 pub(in crate::kv) struct IntoPages {
     /// The remaining children of each branch on the path from the root.
-    way: Vec<vec::IntoIter<Child>>,
+    path: Vec<vec::IntoIter<Child>>,
 }
 
 impl Iterator for IntoPages {
-    type Item = Page;
+    type Item = StoredPage;
 
-    fn next(&mut self) -> Option<Page> {
+    fn next(&mut self) -> Option<StoredPage> {
         loop {
-            match self.way.last_mut()?.next() {
+            match self.path.last_mut()?.next() {
                 Some(Child::Branch(branch)) => {
                     let mut branch = Arc::unwrap_or_clone(branch);
                     touch(branch.children.iter().map(Child::holders));
-                    self.way.push(mem::take(&mut branch.children).into_iter());
+                    self.path.push(mem::take(&mut branch.children).into_iter());
                 }
                 Some(Child::Page(page)) => return Some(page),
                 None => {
-                    self.way.pop();
+                    self.path.pop();
                 }
             }
         }

@@ -24,18 +24,18 @@ pub(in crate::kv) fn ended_by(request: &Request) -> usize {
 /// The expiry times of the keys with a TTL.
 #[derive(Clone, Debug, Default)]
 pub(in crate::kv) struct Ttls {
-    pub(in crate::kv) ends: OrdMap<Key, LogTime>,
+    pub(in crate::kv) expiries: OrdMap<Key, LogTime>,
     queue: OrdSet<(LogTime, Key)>,
-    /// Bytes of the keys in `ends`.
+    /// Bytes of the keys in `expiries`.
     pub(in crate::kv) key_bytes: u64,
-    /// The keys in `ends` that are [leased](crate::kv::leftovers). No replicated state.
+    /// The keys in `expiries` that are [leased](crate::kv::leftovers). No replicated state.
     pub(in crate::kv) leased: OrdSet<Key>,
 }
 
 impl Ttls {
     /// Lets maps without TTLs skip all TTL work.
     pub(in crate::kv) fn is_empty(&self) -> bool {
-        self.ends.is_empty()
+        self.expiries.is_empty()
     }
 
     /// The earliest expiry time, with its key.
@@ -56,8 +56,8 @@ impl Ttls {
     /// Sets the expiry time of `key`; `None` removes its TTL.
     pub(in crate::kv) fn set(&mut self, key: &[u8], end: Option<LogTime>) {
         let before = match end {
-            Some(end) => self.ends.insert(Key::copy(key), end),
-            None => self.ends.remove(key),
+            Some(end) => self.expiries.insert(Key::copy(key), end),
+            None => self.expiries.remove(key),
         };
         if let Some(before) = before {
             self.queue.remove(&(before, Key::copy(key)));

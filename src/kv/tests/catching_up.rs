@@ -18,12 +18,12 @@ use super::*;
 const KEYS: u64 = 10;
 const STEPS: u32 = 1_000;
 
-type Plain = BTreeMap<Bytes, Versioned>;
+type PlainMap = BTreeMap<Bytes, Versioned>;
 
 /// The committed entries, and the plain map after each. The first opens the session of the others.
-struct History {
+struct CommittedLog {
     requests: Vec<Request>,
-    states: Vec<Plain>,
+    states: Vec<PlainMap>,
 }
 
 /// A snapshot's content without pairs. Index 0 stands for none.
@@ -62,7 +62,7 @@ struct Member {
 
 /// How often the rare steps were taken.
 #[derive(Debug, Default)]
-struct Tally {
+struct StepCounts {
     merges: u32,
     installs_of_changes: u32,
 }
@@ -75,9 +75,9 @@ fn directory(fs: &ModelFs) -> TableDir<ModelFs> {
     TableDir::new(fs.clone(), Path::new("/data"), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(96)
 }
 
-impl History {
+impl CommittedLog {
     fn new() -> Self {
-        Self { requests: vec![Request::Open { owner: ALICE }], states: vec![Plain::new(); 2] }
+        Self { requests: vec![Request::Open { owner: ALICE }], states: vec![PlainMap::new(); 2] }
     }
 
     /// The entry at `index`, which is committed now if it is the next.
@@ -103,9 +103,9 @@ impl History {
 impl Snapshot {
     fn map_on(&self, tables: Vec<Table>) -> StateMachine {
         if self.index == 0 {
-            return StateMachine::new(SMALL);
+            return StateMachine::new(SMALL_LIMITS);
         }
-        let mut restore = Restore::for_tables();
+        let mut restore = SnapshotDecoder::for_tables();
         restore.feed(&self.content).unwrap();
         restore.finish_on(tables).unwrap().blocking()
     }
@@ -137,7 +137,7 @@ impl Member {
         self.map.applied_index().0
     }
 
-    fn apply(&mut self, history: &mut History, random: &mut Random) {
+    fn apply(&mut self, history: &mut CommittedLog, random: &mut Random) {
         let index = self.applied() + 1;
         let proposal = Proposal { at: LogTime(0), request: history.request(index, random) };
         self.map.apply(Position::new(index, 1), proposal).unwrap();
@@ -162,7 +162,7 @@ impl Member {
     }
 
     /// Begins one of two merges, writes its table, or adopts that.
-    fn advance_merge(&mut self, random: &mut Random, tally: &mut Tally) {
+    fn advance_merge(&mut self, random: &mut Random, tally: &mut StepCounts) {
         let (at, tables) = (random.below(2) as usize, self.map.tables());
         let next = match (at < self.merges.len()).then(|| self.merges.remove(at)) {
             None => {
@@ -209,7 +209,7 @@ impl Member {
         self.arrived = Some(snapshot);
     }
 
-    fn install(&mut self, tally: &mut Tally) {
+    fn install(&mut self, tally: &mut StepCounts) {
         let Some(snapshot) = self.arrived.take().filter(|it| it.index > self.applied()) else { return };
         self.map = snapshot.map_on(self.dir.open_cover(snapshot.index).unwrap());
         tally.installs_of_changes += u32::from(self.map.tables().len() > 1);
@@ -225,11 +225,11 @@ impl Member {
         *self = Self::start(disk.cut(Cut::Some(random.next_u64())), self.recorded.clone());
     }
 
-    fn check(&self, history: &History, random: &mut Random) {
+    fn check(&self, history: &CommittedLog, random: &mut Random) {
         let (index, key) = (self.applied(), key(random.below(KEYS)));
         let plain = &history.states[index as usize];
         let pairs = self.map.scan(&Scan::prefix("")).unwrap().pairs.into_iter();
-        let found: Plain =
+        let found: PlainMap =
             pairs.map(|it| (it.key, Versioned { value: it.value, version: it.version })).collect();
         assert!(
             found == *plain && self.map.len() == plain.len(),
@@ -244,7 +244,8 @@ impl Member {
 }
 
 fn play(seed: u64) {
-    let (mut random, mut history, mut tally) = (Random::new(seed), History::new(), Tally::default());
+    let (mut random, mut history, mut tally) =
+        (Random::new(seed), CommittedLog::new(), StepCounts::default());
     let mut members = [(); 3].map(|()| Member::on_new_disk());
     let mut transfers = [None, None, None];
     for _ in 0..STEPS {

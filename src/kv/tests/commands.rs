@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_put_is_versioned_by_its_entry() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     assert_eq!(log.run(0, session, (1, 1), put("a", "x")), executed(2, Reply::Put { version: 2 }));
     assert_eq!(log.run(0, session, (2, 2), put("a", "")), executed(3, Reply::Put { version: 3 }));
@@ -13,7 +13,7 @@ fn a_put_is_versioned_by_its_entry() {
 
 #[test]
 fn append_creates_and_tells_the_whole_length() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     assert_eq!(log.once(append("a", "one")), Reply::Append { version: 2, length: 3 });
     assert_eq!(log.once(append("a", ",two")), Reply::Append { version: 5, length: 7 });
     assert_eq!(log.value("a"), Some(b"one,two".to_vec()));
@@ -23,7 +23,7 @@ fn append_creates_and_tells_the_whole_length() {
 
 #[test]
 fn delete_tells_whether_the_key_was_there() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     assert_eq!(log.once(delete("a")), Reply::Delete { existed: true });
     assert_eq!(log.once(delete("a")), Reply::Delete { existed: false });
@@ -32,7 +32,7 @@ fn delete_tells_whether_the_key_was_there() {
 
 #[test]
 fn compare_and_put_needs_the_very_version() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     assert_eq!(log.once(compare_and_put("a", 1, "x")), Reply::Mismatch { current: 0 });
     assert_eq!(log.once(compare_and_put("a", 0, "x")), Reply::Swapped { version: 5 });
     assert_eq!(log.once(compare_and_put("a", 0, "y")), Reply::Mismatch { current: 5 });
@@ -43,7 +43,7 @@ fn compare_and_put_needs_the_very_version() {
 
 #[test]
 fn a_key_that_came_back_has_a_higher_version_than_ever() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     let before = log.version("a");
     log.once(delete("a"));
@@ -55,8 +55,8 @@ fn a_key_that_came_back_has_a_higher_version_than_ever() {
 #[test]
 fn commands_keep_to_the_limits() {
     let check = |command: Command, expected: Result<(), LimitError>| {
-        assert_eq!(command.check(&SMALL), expected, "{command:?}");
-        let mut log = Log::new(SMALL);
+        assert_eq!(command.check(&SMALL_LIMITS), expected, "{command:?}");
+        let mut log = Log::new(SMALL_LIMITS);
         let reply = log.once(command);
         match expected {
             Ok(()) => assert!(!matches!(reply, Reply::OutsideLimits(_)), "{reply:?}"),
@@ -87,7 +87,7 @@ fn commands_keep_to_the_limits() {
 
 #[test]
 fn what_an_append_makes_keeps_to_the_limit_and_the_refusal_is_remembered() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(0, session, (1, 1), put("a", &"v".repeat(30)));
     assert_eq!(
@@ -104,15 +104,15 @@ fn what_an_append_makes_keeps_to_the_limit_and_the_refusal_is_remembered() {
 
 #[test]
 fn what_is_stored_shares_no_memory_with_its_entry() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     for (sequence, command) in (1..).zip([put("a", "x"), compare_and_put("b", 0, "x"), append("c", "x")]) {
         let write = Write { id: RequestId { session, sequence, acked_below: 1 }, command };
         let request = Request::Write { owner: ALICE, write };
         let mut entry = Vec::new();
-        Proposal { at: LogTime(0), request }.encode_into(&mut entry, &SMALL).unwrap();
+        Proposal { at: LogTime(0), request }.encode_into(&mut entry, &SMALL_LIMITS).unwrap();
         let entry = Bytes::from(entry);
-        log.map.apply(log.next(), Proposal::decode(&entry, &SMALL).unwrap()).unwrap();
+        log.map.apply(log.next(), Proposal::decode(&entry, &SMALL_LIMITS).unwrap()).unwrap();
         // The last handle to a buffer may have it back; one that is pinned stays shared.
         assert!(entry.try_into_mut().is_ok());
     }
@@ -121,7 +121,7 @@ fn what_is_stored_shares_no_memory_with_its_entry() {
 
 #[test]
 fn data_bytes_follow_every_change() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let mut check = |command: Command, expected: u64| {
         log.once(command);
         assert_eq!(log.map.data_bytes(), expected);
@@ -139,7 +139,7 @@ fn data_bytes_follow_every_change() {
 #[test]
 fn limits_are_checked_at_the_door() {
     assert_eq!(Limits::default().validate(), Ok(()));
-    const WIDE: Limits = Limits { window: 1_024, ..SMALL };
+    const WIDE: Limits = Limits { window: 1_024, ..SMALL_LIMITS };
     assert_eq!(WIDE.validate(), Ok(()));
     let check = |limits: Limits, limit: &str| {
         assert_eq!(limits.validate().map_err(|error| error.limit), Err(limit));
@@ -160,7 +160,7 @@ fn limits_are_checked_at_the_door() {
 #[test]
 #[should_panic(expected = "entry 3@1 does not follow 1@1")]
 fn an_entry_left_out_is_not_passed_over() {
-    let mut map = StateMachine::new(SMALL);
+    let mut map = StateMachine::new(SMALL_LIMITS);
     map.skip(Position::new(1, 1));
     map.skip(Position::new(3, 1));
 }
@@ -168,14 +168,14 @@ fn an_entry_left_out_is_not_passed_over() {
 #[test]
 #[should_panic(expected = "entry 1@1 does not follow 1@1")]
 fn an_entry_is_not_applied_twice() {
-    let mut map = StateMachine::new(SMALL);
+    let mut map = StateMachine::new(SMALL_LIMITS);
     map.skip(Position::new(1, 1));
     map.skip(Position::new(1, 1));
 }
 
 #[test]
 fn skipping_moves_only_the_position() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     let (before, digest) = (log.map.clone(), log.map.digest().unwrap());
     log.map.skip(Position::new(4, 2));

@@ -1,7 +1,7 @@
 //! A snapshot's content: its bytes, its way back, and what is refused on that way.
 
 use super::*;
-use crate::kv::cached_reply::Kept;
+use crate::kv::cached_reply::CachedReply;
 
 /// An example of each kind. It does not compile as long as one is missing.
 macro_rules! one_of_each {
@@ -31,7 +31,7 @@ fn commands() -> Vec<Command> {
 /// A state with something of everything: pairs, an idle session, one with a gap in its replies, every kind of
 /// reply.
 fn varied() -> Log {
-    let mut log = Log::new(Limits { window: 16, ..SMALL });
+    let mut log = Log::new(Limits { window: 16, ..SMALL_LIMITS });
     log.open(10, BOB);
     let session = log.open(20, ALICE);
     for (sequence, command) in (2..).zip(commands()) {
@@ -66,7 +66,7 @@ fn every_reply_is_read_back() {
             Reply::OutsideLimits(LimitError::ValueTooLong { length: 33, limit: 32 }),
     };
     for reply in replies {
-        let kept = Kept::from(reply);
+        let kept = CachedReply::from(reply);
         assert!(kept.is_known(1));
         assert_eq!((kept.reply(), kept.transacted()), (Some(reply), None));
     }
@@ -74,7 +74,7 @@ fn every_reply_is_read_back() {
 
 #[test]
 fn the_content_has_these_bytes() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(256, ALICE);
     log.run(513, session, (2, 1), append("key", "v1"));
     #[rustfmt::skip]
@@ -154,7 +154,7 @@ fn requests_in_flight_are_answered_after_a_restore_as_before() {
 /// look at other sessions than the original in the same entry, and differ from then on.
 #[test]
 fn the_expiry_queue_comes_back_as_it_was() {
-    let mut log = Log::new(Limits { sessions: 200, ..SMALL });
+    let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
     let sessions: Vec<_> = (0..150).map(|_| log.open(0, ALICE)).collect();
     for session in &sessions[..100] {
         log.run(600, *session, (1, 1), put("a", "x"));
@@ -172,8 +172,8 @@ fn the_expiry_queue_comes_back_as_it_was() {
 
 #[test]
 fn the_digest_knows_the_state_and_not_the_way_to_it() {
-    let mut one = Log::new(SMALL);
-    let mut other = Log::new(SMALL);
+    let mut one = Log::new(SMALL_LIMITS);
+    let mut other = Log::new(SMALL_LIMITS);
     let (first, second) = (one.open(0, ALICE), other.open(0, ALICE));
     assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
     let keys: Vec<String> = (0..500).map(|number| format!("k{number}")).collect();
@@ -211,7 +211,7 @@ fn images_may_be_written_by_another_thread() {
     fn sendable<T: Send + Sync + 'static>() {}
     sendable::<Image>();
     sendable::<StateMachine>();
-    sendable::<Restore>();
+    sendable::<SnapshotDecoder>();
 }
 
 #[test]
@@ -279,7 +279,7 @@ fn another_version_is_named() {
 #[test]
 fn an_error_is_given_again_and_again() {
     let content = whole(&varied().map.image());
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     assert_eq!(restore.feed(&[9]), Err(RestoreError::Version { found: 9 }));
     assert_eq!(restore.feed(&content), Err(RestoreError::Version { found: 9 }));
     assert_eq!(restore.finish().err(), Some(RestoreError::Version { found: 9 }));
@@ -288,14 +288,14 @@ fn an_error_is_given_again_and_again() {
 /// The places below are those of `the_content_has_these_bytes`.
 #[test]
 fn what_breaks_a_rule_is_refused_by_its_name() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(256, ALICE);
     log.run(513, session, (2, 1), append("key", "v1"));
     let content = whole(&log.map.image());
-    let check = |place: usize, byte: u8, expected: &str| {
+    let check = |position: usize, byte: u8, expected: &str| {
         let mut broken = content.clone();
-        broken[place] = byte;
-        assert_eq!(damaged(restore(&broken, 1_000)), expected, "byte {place}");
+        broken[position] = byte;
+        assert_eq!(damaged(restore(&broken, 1_000)), expected, "byte {position}");
     };
     check(1, 2, "unexpected record kind");
     check(1, 77, "unexpected record kind");
@@ -331,7 +331,7 @@ fn what_breaks_a_rule_is_refused_by_its_name() {
 
 #[test]
 fn records_out_of_order_are_refused() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let (one, two) = (log.open(0, ALICE), log.open(0, ALICE));
     log.run(0, one, (1, 1), put("a", "x"));
     log.run(0, two, (1, 1), put("b", "x"));
@@ -354,10 +354,10 @@ fn records_out_of_order_are_refused() {
 
 #[test]
 fn a_length_is_refused_before_its_body_is_awaited() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     let content = whole(&log.map.image());
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     restore.feed(&content[..71]).unwrap();
     let error = RestoreError::Damaged { at: 70, what: "length over the limits" };
     assert_eq!(restore.feed(&u32::MAX.to_le_bytes()), Err(error));

@@ -4,19 +4,19 @@ use super::*;
 
 #[test]
 fn a_session_lives_to_the_last_millisecond_and_no_longer() {
-    for (at, ttls) in [(0, true), (999, true), (1_000, false), (u64::MAX, false)] {
-        let mut log = Log::new(SMALL);
+    for (at, is_alive) in [(0, true), (999, true), (1_000, false), (u64::MAX, false)] {
+        let mut log = Log::new(SMALL_LIMITS);
         let session = log.open(0, ALICE);
         let outcome = log.run(at, session, (1, 1), put("a", "x"));
-        assert_eq!(matches!(outcome, Outcome::Executed { .. }), ttls, "{at}");
-        assert_eq!(outcome == refused(SessionError::SessionExpired), !ttls, "{at}");
-        assert_eq!(log.map.sessions_len(), usize::from(ttls), "{at}");
+        assert_eq!(matches!(outcome, Outcome::Executed { .. }), is_alive, "{at}");
+        assert_eq!(outcome == refused(SessionError::SessionExpired), !is_alive, "{at}");
+        assert_eq!(log.map.sessions_len(), usize::from(is_alive), "{at}");
     }
 }
 
 #[test]
 fn every_request_of_its_owner_keeps_a_session_alive() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(900, session, (1, 1), put("a", "x"));
     log.run(1_800, session, (1, 1), put("a", "x")); // a duplicate
@@ -31,7 +31,7 @@ fn every_request_of_its_owner_keeps_a_session_alive() {
 
 #[test]
 fn log_time_never_goes_back() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.apply(1_000, Request::Tick);
     let session = log.open(3, ALICE); // a leader that began again: counts as 1,000
     assert_eq!(log.map.log_time(), LogTime(1_000));
@@ -41,7 +41,7 @@ fn log_time_never_goes_back() {
 
 #[test]
 fn a_session_due_but_still_queued_has_expired() {
-    let mut log = Log::new(Limits { sessions: 200, ..SMALL });
+    let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
     let sessions: Vec<_> = (0..130).map(|_| log.open(0, ALICE)).collect();
     // The first entry clears 64 away, the second 64 more; the last two are refused all the same.
     let last = sessions[129];
@@ -56,7 +56,7 @@ fn a_session_due_but_still_queued_has_expired() {
 
 #[test]
 fn sessions_in_use_are_queued_again_and_hide_none_behind_them() {
-    let mut log = Log::new(Limits { sessions: 200, ..SMALL });
+    let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
     let sessions: Vec<_> = (0..130).map(|_| log.open(0, ALICE)).collect();
     for session in &sessions[..100] {
         log.run(600, *session, (1, 1), put("a", "x"));
@@ -72,7 +72,7 @@ fn sessions_in_use_are_queued_again_and_hide_none_behind_them() {
 
 #[test]
 fn next_expiry_is_the_head_of_the_queue() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     assert_eq!(log.map.next_expiry(), None);
     let session = log.open(5, ALICE);
     log.open(7, ALICE);
@@ -83,7 +83,7 @@ fn next_expiry_is_the_head_of_the_queue() {
 
 #[test]
 fn closed_sessions_leave_nothing_in_the_queue() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     for _ in 0..1_000 {
         let session = log.open(0, ALICE);
         log.run(1, session, (1, 1), put("a", "x"));
@@ -94,7 +94,7 @@ fn closed_sessions_leave_nothing_in_the_queue() {
 
 #[test]
 fn a_time_to_live_beyond_all_time_expires_only_at_its_end() {
-    let mut log = Log::new(Limits { session_ttl_ms: u64::MAX, ..SMALL });
+    let mut log = Log::new(Limits { session_ttl_ms: u64::MAX, ..SMALL_LIMITS });
     let session = log.open(10, ALICE);
     assert!(matches!(log.run(u64::MAX - 1, session, (1, 1), put("a", "x")), Outcome::Executed { .. }));
     assert_eq!(log.run(u64::MAX, session, (2, 1), put("a", "x")), refused(SessionError::SessionExpired));

@@ -134,7 +134,7 @@ fn the_longest_proposal_fits_its_limit_and_one_byte_more_does_not() {
                 write: Write {
                     id: RequestId { session: SessionId(u64::MAX), sequence: u64::MAX, acked_below: u64::MAX },
                     command: Command::CompareAndPut {
-                        key: Bytes::from(vec![1; SMALL.key_bytes as usize]),
+                        key: Bytes::from(vec![1; SMALL_LIMITS.key_bytes as usize]),
                         version: u64::MAX,
                         value: Bytes::from(vec![2; value]),
                     },
@@ -142,16 +142,16 @@ fn the_longest_proposal_fits_its_limit_and_one_byte_more_does_not() {
             },
         };
         let mut out = vec![0xEE];
-        proposal.encode_into(&mut out, &SMALL).map(|()| (proposal, out))
+        proposal.encode_into(&mut out, &SMALL_LIMITS).map(|()| (proposal, out))
     };
-    let (proposal, out) = encode(SMALL.value_bytes as usize).unwrap();
-    assert_eq!((out[0], Proposal::decode(&out[1..], &SMALL)), (0xEE, Ok(proposal)));
-    let spare = SMALL.proposal_bytes() + 1 - out.len();
-    let (_, out) = encode(SMALL.value_bytes as usize + spare).unwrap();
-    assert_eq!(out.len(), SMALL.proposal_bytes() + 1);
-    assert!(matches!(encode(SMALL.value_bytes as usize + spare + 1), Err(CodecError::TooLong { .. })));
+    let (proposal, out) = encode(SMALL_LIMITS.value_bytes as usize).unwrap();
+    assert_eq!((out[0], Proposal::decode(&out[1..], &SMALL_LIMITS)), (0xEE, Ok(proposal)));
+    let spare = SMALL_LIMITS.proposal_bytes() + 1 - out.len();
+    let (_, out) = encode(SMALL_LIMITS.value_bytes as usize + spare).unwrap();
+    assert_eq!(out.len(), SMALL_LIMITS.proposal_bytes() + 1);
+    assert!(matches!(encode(SMALL_LIMITS.value_bytes as usize + spare + 1), Err(CodecError::TooLong { .. })));
     let longer = [&out[1..], &[0]].concat();
-    assert!(matches!(Proposal::decode(&longer, &SMALL), Err(CodecError::TooLong { .. })));
+    assert!(matches!(Proposal::decode(&longer, &SMALL_LIMITS), Err(CodecError::TooLong { .. })));
 }
 
 #[test]
@@ -163,26 +163,29 @@ fn the_largest_pages_fit_their_limit() {
         let bytes = codec::encode(&page, limits.page_bytes()).unwrap();
         assert!(codec::decode::<Page>(&bytes, limits.page_bytes()).unwrap() == page);
     };
-    let largest = Limits { key_bytes: 64 * 1024, value_bytes: 1024 * 1024, ..SMALL };
+    let largest = Limits { key_bytes: 64 * 1024, value_bytes: 1024 * 1024, ..SMALL_LIMITS };
     check(largest, 1, 64 * 1024, 1024 * 1024);
     check(Limits::default(), 1, 4 * 1024, 1024 * 1024);
-    check(SMALL, PAGE_PAIRS as usize, 52, 52);
-    check(SMALL, 4, 0, 256 * 1024);
+    check(SMALL_LIMITS, PAGE_PAIRS as usize, 52, 52);
+    check(SMALL_LIMITS, 4, 0, 256 * 1024);
 }
 
 #[test]
 fn damaged_proposals_are_refused_or_harmless() {
     let mut out = Vec::new();
-    request(compare_and_put("key", 3, "value")).encode_into(&mut out, &SMALL).unwrap();
+    request(compare_and_put("key", 3, "value")).encode_into(&mut out, &SMALL_LIMITS).unwrap();
     for cut in 0..out.len() {
-        assert!(Proposal::decode(&out[..cut], &SMALL).is_err(), "{cut}");
+        assert!(Proposal::decode(&out[..cut], &SMALL_LIMITS).is_err(), "{cut}");
     }
-    assert_eq!(Proposal::decode(&[&out[..], &[0]].concat(), &SMALL), Err(CodecError::Trailing { extra: 1 }));
+    assert_eq!(
+        Proposal::decode(&[&out[..], &[0]].concat(), &SMALL_LIMITS),
+        Err(CodecError::Trailing { extra: 1 })
+    );
     for bit in 0..out.len() * 8 {
         let mut flipped = out.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        if let Ok(proposal) = Proposal::decode(&flipped, &SMALL) {
-            let mut log = Log::new(SMALL);
+        if let Ok(proposal) = Proposal::decode(&flipped, &SMALL_LIMITS) {
+            let mut log = Log::new(SMALL_LIMITS);
             log.open(0, ALICE);
             log.map.apply(log.next(), proposal).unwrap();
         }

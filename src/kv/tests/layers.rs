@@ -13,13 +13,13 @@ use super::naive::Model;
 use super::*;
 
 /// A map that blocks, and the directory of its tables.
-struct Layered {
+struct LayeredMap {
     map: StateMachine,
     dir: TableDir<ModelFs>,
     fs: ModelFs,
 }
 
-impl Layered {
+impl LayeredMap {
     fn new(limits: Limits, cache_bytes: u64) -> Self {
         let (fs, path) = (ModelFs::new(1), Path::new("/data"));
         fs.create_dir_all(path).unwrap();
@@ -50,7 +50,7 @@ impl Layered {
         self.flush();
         self.freeze();
         self.flush();
-        let mut restore = Restore::for_tables();
+        let mut restore = SnapshotDecoder::for_tables();
         self.map.image().into_chunks_without_pairs().for_each(|chunk| restore.feed(&chunk.unwrap()).unwrap());
         self.map =
             restore.finish_on(self.dir.recover(self.map.applied_index().0).unwrap()).unwrap().blocking();
@@ -81,7 +81,7 @@ impl Layered {
 }
 
 fn commit(map: &mut StateMachine, transaction: Transaction) {
-    let mut log = Log { map: std::mem::replace(map, StateMachine::new(SMALL)) };
+    let mut log = Log { map: std::mem::replace(map, StateMachine::new(SMALL_LIMITS)) };
     let session = log.open(0, ALICE);
     let mut encoded = Vec::new();
     let proposal = Proposal { at: LogTime(0), request: transact(session, (1, 1), transaction) };
@@ -122,11 +122,11 @@ fn layers_agree_with_the_model_under_random_requests() {
     for_each_seed("layers_agree_with_the_model", 0..12, |seed| {
         let (mut rng, mut model) = (Rng(SplitMix64(seed)), Model::default());
         let (mut layered, mut plain) =
-            (Layered::new(SMALL, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL));
+            (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
         for index in 1..1_200 {
             let proposal = Proposal { at: LogTime(index * 9), request: request(&mut rng, &model) };
             let (position, mut encoded) = (Position::new(index, 1), Vec::new());
-            proposal.encode_into(&mut encoded, &SMALL).unwrap();
+            proposal.encode_into(&mut encoded, &SMALL_LIMITS).unwrap();
             assert_eq!(
                 layered.map.growth(&proposal.request).unwrap(),
                 plain.growth(&proposal.request).unwrap()
@@ -135,7 +135,7 @@ fn layers_agree_with_the_model_under_random_requests() {
                 0 => layered.map.apply_bytes(position, &encoded, |_, _| {}).unwrap(),
                 _ => layered.map.apply(position, proposal.clone()).unwrap(),
             };
-            assert_eq!(outcome, model.apply(&SMALL, &proposal), "entry {index}: {proposal:?}");
+            assert_eq!(outcome, model.apply(&SMALL_LIMITS, &proposal), "entry {index}: {proposal:?}");
             plain.apply(position, proposal).unwrap();
             if layered.change_layers(&mut rng) {
                 plain = restore(&whole(&plain.image()), 100).unwrap();
@@ -160,7 +160,7 @@ fn scans_of_old_and_new_states_are_right_beside_runs_of_removed_pairs() {
     for_each_seed("scans_of_old_and_new_states", 0..8, |seed| {
         let (mut rng, limits) = (Rng(SplitMix64(seed)), Limits::default());
         let (mut layered, mut plain, mut states) =
-            (Layered::new(limits, 1 << 20), StateMachine::new(limits), Vec::new());
+            (LayeredMap::new(limits, 1 << 20), StateMachine::new(limits), Vec::new());
         let key = |number: u64| Bytes::from(format!("{number:03}"));
         for _ in 0..150 {
             let (from, length) = (rng.below(400), 1 + rng.below(90));
@@ -187,7 +187,7 @@ fn scans_of_old_and_new_states_are_right_beside_runs_of_removed_pairs() {
 
 #[test]
 fn the_head_of_a_drained_queue_is_found_without_reading_the_taken_items() {
-    let (mut layered, key) = (Layered::new(Limits::default(), 0), |number: u32| format!("q/{number:04}"));
+    let (mut layered, key) = (LayeredMap::new(Limits::default(), 0), |number: u32| format!("q/{number:04}"));
     for thousand in 0..3 {
         layered.commit(
             (thousand * 1_000..(thousand + 1) * 1_000)
@@ -197,7 +197,7 @@ fn the_head_of_a_drained_queue_is_found_without_reading_the_taken_items() {
     layered.restart();
     let mut reads_for_head = |taken: u32| {
         layered.commit(Transaction::new().clear(Keys::range(..key(taken))));
-        let head = |layered: &Layered| {
+        let head = |layered: &LayeredMap| {
             layered.map.scan(&Scan { limit: 1, ..Scan::prefix("q/") }).unwrap().pairs.remove(0)
         };
         assert_eq!(head(&layered).key, key(taken));
@@ -211,7 +211,7 @@ fn the_head_of_a_drained_queue_is_found_without_reading_the_taken_items() {
 
 #[test]
 fn a_map_that_may_not_block_reports_a_miss_and_never_an_absent_key() {
-    let mut layered = Layered::new(Limits::default(), 0);
+    let mut layered = LayeredMap::new(Limits::default(), 0);
     layered.commit(Transaction::new().put("key", "value"));
     layered.map.freeze();
     layered.flush();
@@ -225,7 +225,7 @@ fn a_map_that_may_not_block_reports_a_miss_and_never_an_absent_key() {
 
 #[test]
 fn a_snapshot_without_pairs_has_golden_bytes_and_is_no_empty_map() {
-    let mut layered = Layered::new(SMALL, 0);
+    let mut layered = LayeredMap::new(SMALL_LIMITS, 0);
     layered.commit(Transaction::new().put("key", "value"));
     let with_pairs = whole(&layered.map.image());
     layered.restart();

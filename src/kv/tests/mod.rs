@@ -26,7 +26,8 @@ const ALICE: Owner = Owner([0xA1; 16]);
 const BOB: Owner = Owner([0xB0; 16]);
 
 /// Small enough that every boundary is near.
-const SMALL: Limits = Limits { key_bytes: 8, value_bytes: 32, sessions: 4, session_ttl_ms: 1_000, window: 4 };
+const SMALL_LIMITS: Limits =
+    Limits { key_bytes: 8, value_bytes: 32, sessions: 4, session_ttl_ms: 1_000, window: 4 };
 
 /// A log that is applied as it is written.
 struct Log {
@@ -138,7 +139,7 @@ fn whole(image: &Image) -> Vec<u8> {
 }
 
 fn restore(content: &[u8], piece: usize) -> Result<StateMachine, RestoreError> {
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     for bytes in content.chunks(piece) {
         restore.feed(bytes)?;
     }

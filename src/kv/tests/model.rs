@@ -129,7 +129,8 @@ fn command(rng: &mut Rng, model: &Model) -> Command {
 /// At most 64 sessions: then every due one is gone within one entry, and the model need not know the queue.
 fn play(seed: u64, steps: u64) {
     let mut rng = Rng(SplitMix64(seed));
-    let limits = Limits { sessions: 1 + rng.below(8) as u32, window: 1 + rng.below(6) as u32, ..SMALL };
+    let limits =
+        Limits { sessions: 1 + rng.below(8) as u32, window: 1 + rng.below(6) as u32, ..SMALL_LIMITS };
     let mut model = Model::default();
     let mut log = Log::new(limits);
     let mut untouched = Log::new(limits);
@@ -173,7 +174,7 @@ fn no_request_makes_it_panic() {
     let corners = [0, 1, 2, 3, 4, 5, 999, 1_000, 1_001, u64::MAX - 1_000, u64::MAX - 1, u64::MAX];
     for seed in 0..200 {
         let mut rng = Rng(SplitMix64(seed));
-        let mut log = Log::new(Limits { session_ttl_ms: 1 + rng.below(2) * 999, ..SMALL });
+        let mut log = Log::new(Limits { session_ttl_ms: 1 + rng.below(2) * 999, ..SMALL_LIMITS });
         for _ in 0..200 {
             let mut corner = || corners[rng.below(corners.len() as u64) as usize];
             let (at, session) = (corner(), SessionId(corner()));

@@ -9,9 +9,9 @@ use super::*;
 pub(super) struct Model {
     pub(super) time: u64,
     pub(super) index: u64,
-    pub(super) pairs: Pairs,
+    pub(super) pairs: ModelPairs,
     /// When keys go by themselves.
-    pub(super) ends: Ends,
+    pub(super) expiries: Expiries,
     pub(super) sessions: BTreeMap<u64, ModelSession>,
 }
 
@@ -24,25 +24,25 @@ pub(super) struct ModelSession {
 
 pub(super) struct ModelReply {
     at: u64,
-    told: Told,
+    cached_result: ModelResult,
     /// Forgotten by a restored map.
-    asked: Option<Asked>,
+    requested: Option<ModelWrite>,
 }
 
 #[derive(Clone, PartialEq)]
-enum Asked {
+enum ModelWrite {
     Command(Command),
     Transaction(Transaction),
 }
 
 #[derive(Clone, Copy)]
-enum Told {
+enum ModelResult {
     Reply(Reply),
     Transacted(Result<Transacted, Aborted>),
 }
 
-type Pairs = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
-type Ends = BTreeMap<Vec<u8>, u64>;
+type ModelPairs = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
+type Expiries = BTreeMap<Vec<u8>, u64>;
 
 impl Model {
     pub(super) fn apply(&mut self, limits: &Limits, proposal: &Proposal) -> Outcome {
@@ -55,12 +55,12 @@ impl Model {
             Request::Transact { transact, .. } => 1 + transact.transaction.parts().1.len(),
             Request::Open { .. } | Request::Close { .. } | Request::Write { .. } => 1,
         };
-        let over = self.ends.iter().filter(|(_, end)| **end <= now);
+        let over = self.expiries.iter().filter(|(_, end)| **end <= now);
         let mut over: Vec<_> = over.map(|(key, end)| (*end, key.clone())).collect();
         over.sort();
         for (_, key) in over.into_iter().take(most) {
             self.pairs.remove(&key);
-            self.ends.remove(&key);
+            self.expiries.remove(&key);
         }
         match &proposal.request {
             Request::Tick => Outcome::Ticked,
@@ -83,15 +83,15 @@ impl Model {
                 owner,
                 write: Write { id: RequestId { session, sequence, acked_below }, command },
             } => {
-                let asked = Asked::Command(command.clone());
-                self.execute(limits, *owner, session.0, (*sequence, *acked_below), asked)
+                let requested = ModelWrite::Command(command.clone());
+                self.execute(limits, *owner, session.0, (*sequence, *acked_below), requested)
             }
             Request::Transact {
                 owner,
                 transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
             } => {
-                let asked = Asked::Transaction(transaction.clone());
-                self.execute(limits, *owner, session.0, (*sequence, *acked_below), asked)
+                let requested = ModelWrite::Transaction(transaction.clone());
+                self.execute(limits, *owner, session.0, (*sequence, *acked_below), requested)
             }
         }
     }
@@ -102,7 +102,7 @@ impl Model {
         owner: Owner,
         session: u64,
         (sequence, acked_below): (u64, u64),
-        asked: Asked,
+        requested: ModelWrite,
     ) -> Outcome {
         let Some(found) = self.sessions.get_mut(&session) else {
             return refused(SessionError::SessionExpired);
@@ -122,37 +122,38 @@ impl Model {
             return refused(SessionError::WindowExceeded { below });
         }
         if let Some(kept) = found.replies.get(&sequence) {
-            let another = kept.asked.as_ref().is_some_and(|kept| *kept != asked);
-            return match (kept.told, asked) {
+            let another = kept.requested.as_ref().is_some_and(|kept| *kept != requested);
+            return match (kept.cached_result, requested) {
                 _ if another => refused(SessionError::NumberTaken),
-                (Told::Reply(reply), Asked::Command(_)) => duplicate(kept.at, reply),
-                (Told::Transacted(result), Asked::Transaction(_)) => {
+                (ModelResult::Reply(reply), ModelWrite::Command(_)) => duplicate(kept.at, reply),
+                (ModelResult::Transacted(result), ModelWrite::Transaction(_)) => {
                     Outcome::Transacted { at: Index(kept.at), result }
                 }
-                (Told::Reply(_), Asked::Transaction(_)) | (Told::Transacted(_), Asked::Command(_)) => {
-                    refused(SessionError::NumberTaken)
-                }
+                (ModelResult::Reply(_), ModelWrite::Transaction(_))
+                | (ModelResult::Transacted(_), ModelWrite::Command(_)) => refused(SessionError::NumberTaken),
             };
         }
-        let (told, outcome) = match &asked {
-            Asked::Command(command) => {
+        let (cached_result, outcome) = match &requested {
+            ModelWrite::Command(command) => {
                 let reply = Self::command(&mut self.pairs, limits, self.index, command);
                 if matches!(reply, Reply::Put { .. } | Reply::Delete { .. } | Reply::Swapped { .. }) {
-                    self.ends.remove(&command.key()[..]);
+                    self.expiries.remove(&command.key()[..]);
                 }
-                (Told::Reply(reply), executed(self.index, reply))
+                (ModelResult::Reply(reply), executed(self.index, reply))
             }
-            Asked::Transaction(transaction) => {
-                let (pairs, ends) = (&mut self.pairs, &mut self.ends);
-                let result = transact(pairs, ends, limits, (self.index, self.time), transaction);
-                (Told::Transacted(result), Outcome::Transacted { at: Index(self.index), result })
+            ModelWrite::Transaction(transaction) => {
+                let (pairs, expiries) = (&mut self.pairs, &mut self.expiries);
+                let result = transact(pairs, expiries, limits, (self.index, self.time), transaction);
+                (ModelResult::Transacted(result), Outcome::Transacted { at: Index(self.index), result })
             }
         };
-        found.replies.insert(sequence, ModelReply { at: self.index, told, asked: Some(asked) });
+        found
+            .replies
+            .insert(sequence, ModelReply { at: self.index, cached_result, requested: Some(requested) });
         outcome
     }
 
-    fn command(pairs: &mut Pairs, limits: &Limits, version: u64, command: &Command) -> Reply {
+    fn command(pairs: &mut ModelPairs, limits: &Limits, version: u64, command: &Command) -> Reply {
         if let Some(error) = outside(limits, command) {
             return Reply::OutsideLimits(error);
         }
@@ -188,7 +189,7 @@ impl Model {
     /// The map was replaced by one that was restored from its snapshot.
     pub(super) fn restored(&mut self) {
         let replies = self.sessions.values_mut().flat_map(|session| session.replies.values_mut());
-        replies.for_each(|kept| kept.asked = None);
+        replies.for_each(|kept| kept.requested = None);
     }
 
     pub(super) fn check(&self, map: &StateMachine) {
@@ -201,8 +202,8 @@ impl Model {
             map.scan(&Scan { keys: Keys::Prefix(Bytes::new()), after: None, limit: PAGE_PAIRS }).unwrap();
         let found = page.pairs.iter().map(|pair| (pair.key.to_vec(), (pair.value.to_vec(), pair.version)));
         assert!(found.eq(self.pairs.clone()), "pairs differ");
-        assert_eq!(map.ttls_len(), self.ends.len());
-        assert_eq!(map.next_key_expiry(), self.ends.values().min().copied().map(LogTime));
+        assert_eq!(map.ttls_len(), self.expiries.len());
+        assert_eq!(map.next_key_expiry(), self.expiries.values().min().copied().map(LogTime));
         assert_eq!(map.sessions_len(), self.sessions.len());
         let replies: usize = self.sessions.values().map(|session| session.replies.len()).sum();
         assert_eq!(map.replies_len(), replies);
@@ -211,8 +212,8 @@ impl Model {
 
 /// On a copy of everything, which takes the map's place if all steps succeed.
 fn transact(
-    pairs: &mut Pairs,
-    ends: &mut Ends,
+    pairs: &mut ModelPairs,
+    expiries: &mut Expiries,
     limits: &Limits,
     (version, now): (u64, u64),
     transaction: &Transaction,
@@ -221,40 +222,40 @@ fn transact(
         return Err(Aborted { step: 0, why: AbortReason::Outside });
     }
     let (conditions, steps) = transaction.parts();
-    for (condition, asked) in conditions.iter().enumerate() {
-        if let Some(current) = unmet(pairs, asked) {
+    for (condition, requested) in conditions.iter().enumerate() {
+        if let Some(current) = unmet(pairs, requested) {
             return Ok(Transacted::Unmet { condition, current });
         }
     }
-    let (mut next, mut next_ends, mut number) = (pairs.clone(), ends.clone(), 0);
-    for (step, asked) in steps.iter().enumerate() {
+    let (mut next, mut next_expiries, mut number) = (pairs.clone(), expiries.clone(), 0);
+    for (step, requested) in steps.iter().enumerate() {
         let value = |key: &[u8]| next.get(key).map_or(Vec::new(), |(value, _)| value.clone());
-        let mut let_live = |key: &[u8], ttl: &Option<u64>| match ttl {
-            Some(ttl) => _ = next_ends.insert(key.to_vec(), now.saturating_add(*ttl)),
-            None => _ = next_ends.remove(key),
+        let mut set_ttl = |key: &[u8], ttl: &Option<u64>| match ttl {
+            Some(ttl) => _ = next_expiries.insert(key.to_vec(), now.saturating_add(*ttl)),
+            None => _ = next_expiries.remove(key),
         };
-        let (key, value) = match asked {
-            Step::Put { key, value, life_ms } => {
-                let_live(key, life_ms);
+        let (key, value) = match requested {
+            Step::Put { key, value, ttl_ms } => {
+                set_ttl(key, ttl_ms);
                 (key.to_vec(), value.to_vec())
             }
             Step::Replace { key, value } => (key.to_vec(), value.to_vec()),
             Step::Append { key, value: tail } => (key.to_vec(), [value(key), tail.to_vec()].concat()),
-            Step::Insert { prefix, value, life_ms } => {
+            Step::Insert { prefix, value, ttl_ms } => {
                 let key = [&prefix[..], format!("{version:016x}{step:03x}").as_bytes()].concat();
-                let_live(&key, life_ms);
+                set_ttl(&key, ttl_ms);
                 (key, value.to_vec())
             }
-            Step::Touch { key, life_ms } => {
+            Step::Touch { key, ttl_ms } => {
                 number = next.contains_key(&key[..]).into();
                 if number == 1 {
-                    let_live(key, life_ms);
+                    set_ttl(key, ttl_ms);
                 }
                 continue;
             }
-            Step::Add { key, by, life_ms } => {
+            Step::Add { key, by, ttl_ms } => {
                 if !next.contains_key(&key[..]) {
-                    let_live(key, life_ms);
+                    set_ttl(key, ttl_ms);
                 }
                 let text = if next.contains_key(&key[..]) { value(key) } else { b"0".to_vec() };
                 let old = String::from_utf8(text)
@@ -266,13 +267,13 @@ fn transact(
             }
             Step::Delete { key } => {
                 next.remove(&key[..]);
-                let_live(key, &None);
+                set_ttl(key, &None);
                 continue;
             }
             Step::Clear { keys } => {
                 let before = next.len();
                 next.retain(|key, _| !keys.contains(key));
-                next_ends.retain(|key, _| !keys.contains(key));
+                next_expiries.retain(|key, _| !keys.contains(key));
                 number = (before - next.len()) as i64;
                 continue;
             }
@@ -282,13 +283,13 @@ fn transact(
         }
         next.insert(key, (value, version));
     }
-    (*pairs, *ends) = (next, next_ends);
+    (*pairs, *expiries) = (next, next_expiries);
     Ok(Transacted::Done { version, number })
 }
 
 /// What was found instead.
 #[allow(unreachable_patterns, reason = "the fuzz target includes this file, and conditions may become more")]
-fn unmet(pairs: &Pairs, condition: &Condition) -> Option<u64> {
+fn unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
     let version = |key: &[u8]| pairs.get(key).map_or(0, |(_, version)| *version);
     match condition {
         Condition::At { key, version: wanted } => Some(version(key)).filter(|found| found != wanted),

@@ -7,13 +7,13 @@ use raftmap_storage::random::SplitMix64;
 
 use super::layers::for_each_seed;
 use super::*;
-use crate::kv::store::builder::Builder;
+use crate::kv::store::builder::PairStoreBuilder;
 use crate::kv::store::page::PAGE_BYTES;
-use crate::kv::store::pairs::Pairs;
+use crate::kv::store::pairs::PairStore;
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
-fn check(pairs: &Pairs, model: &Model) {
+fn check(pairs: &PairStore, model: &Model) {
     assert_eq!(pairs.length, model.len());
     let bytes: usize = model.iter().map(|(key, (value, _))| key.len() + value.len()).sum();
     assert_eq!(pairs.bytes, bytes as u64);
@@ -50,8 +50,8 @@ fn key(family: u64, number: u64) -> Vec<u8> {
     }
 }
 
-fn loaded(pairs: &Pairs) -> Pairs {
-    let mut builder = Builder::default();
+fn loaded(pairs: &PairStore) -> PairStore {
+    let mut builder = PairStoreBuilder::default();
     pairs.tree.pages_from(&[]).flat_map(|page| page.pairs()).for_each(|pair| builder.push(pair));
     builder.finish()
 }
@@ -63,7 +63,7 @@ fn play(seed: u64) {
     // One seed in seven has a page for most pairs, and so three levels of branches.
     let deep = seed.is_multiple_of(7);
     let (keys, long) = if deep { (12_000, 0) } else { (10 + below(1_500), below(4) * 600) };
-    let (mut pairs, mut model) = (Pairs::default(), Model::new());
+    let (mut pairs, mut model) = (PairStore::default(), Model::new());
     let mut images = vec![(pairs.clone(), model.clone())];
     for version in 1..=keys * 5 / 2 {
         let mut key = key(seed % 6, below(keys));
@@ -126,8 +126,8 @@ fn pages_hold_what_a_plain_map_holds() {
 
 #[test]
 fn a_map_that_shrinks_merges_its_pages_and_branches() {
-    let size = |pairs: &Pairs| (pairs.tree.pages_from(&[]).count(), pairs.tree.checked_branches());
-    let mut full = Pairs::default();
+    let size = |pairs: &PairStore| (pairs.tree.pages_from(&[]).count(), pairs.tree.checked_branches());
+    let mut full = PairStore::default();
     (0..5_000_u32).for_each(|number| full.put(&number.to_be_bytes(), &[7; 600], 1).unwrap());
     let (mut emptied, mut thinned) = (full.clone(), full.clone());
     for number in 0..5_000_u32 {
@@ -144,7 +144,7 @@ fn a_map_that_shrinks_merges_its_pages_and_branches() {
 
 #[test]
 fn a_long_value_is_shared_with_its_readers() {
-    let mut pairs = Pairs::default();
+    let mut pairs = PairStore::default();
     pairs.put(b"key", &[7; 2 * PAGE_BYTES], 1).unwrap();
     assert_eq!(
         pairs.get(b"key").unwrap().unwrap().value.as_ptr(),
@@ -154,7 +154,7 @@ fn a_long_value_is_shared_with_its_readers() {
 
 #[test]
 fn what_is_emptied_takes_pairs_again() {
-    let mut pairs = Pairs::default();
+    let mut pairs = PairStore::default();
     for round in 0..3 {
         (0..2_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1 + round).unwrap());
         assert_eq!(pairs.length, 2_000);
@@ -167,7 +167,7 @@ fn what_is_emptied_takes_pairs_again() {
 
 #[test]
 fn keys_that_only_rise_fill_their_pages() {
-    let mut pairs = Pairs::default();
+    let mut pairs = PairStore::default();
     (0..10_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1).unwrap());
     let (pages, bytes) = (pairs.tree.pages_from(&[]).count(), 10_000 * (17 + 4 + 50));
     assert!(pages * PAGE_BYTES * 9 / 10 < bytes, "{pages} pages for {bytes} bytes");
@@ -175,7 +175,7 @@ fn keys_that_only_rise_fill_their_pages() {
 
 #[test]
 fn a_tree_that_is_consumed_gives_all_pages_and_keeps_none_that_it_has_given() {
-    let mut pairs = Pairs::default();
+    let mut pairs = PairStore::default();
     (0..10_000_u32).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
     let frozen = pairs.tree.clone();
     (0..10_000_u32).step_by(100).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());

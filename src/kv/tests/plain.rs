@@ -7,7 +7,7 @@ use raftmap_storage::random::SplitMix64;
 use super::*;
 use crate::kv::operation::{Operation, WriteRef};
 use crate::kv::store::page::PAGE_BYTES;
-use crate::kv::store::pairs::Pairs;
+use crate::kv::store::pairs::PairStore;
 
 const LIMITS: Limits = Limits { key_bytes: 8, value_bytes: 40_000, ..Limits::WIDEST };
 
@@ -130,7 +130,7 @@ fn compare(
 
 #[test]
 fn ascending_pairs_fill_their_pages_in_a_tree_of_three_levels() {
-    let (mut pairs, keys) = (Pairs::default(), Vec::from_iter((0..20_000_u32).map(u32::to_be_bytes)));
+    let (mut pairs, keys) = (PairStore::default(), Vec::from_iter((0..20_000_u32).map(u32::to_be_bytes)));
     pairs.put(b"later", b"", 1).unwrap();
     for chunk in keys.chunks(1_000) {
         pairs.put_ascending(&Vec::from_iter(chunk.iter().map(|key| (&key[..], &[7; 300][..]))), 2).unwrap();

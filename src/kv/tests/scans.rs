@@ -3,7 +3,7 @@
 use super::*;
 
 fn filled() -> StateMachine {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     for key in ["b", "a", "ab", "abc", "ac", "b\u{0}", "c"] {
         log.once(put(key, key));
     }
@@ -89,7 +89,7 @@ fn pages_are_bounded_in_pairs() {
     }
     let page = map.scan(&Scan { keys: prefix(""), after: None, limit: u32::MAX }).unwrap();
     assert_eq!((page.pairs.len(), page.more), (PAGE_PAIRS as usize, true));
-    assert!(crate::codec::encode(&page, SMALL.page_bytes()).is_ok());
+    assert!(crate::codec::encode(&page, SMALL_LIMITS.page_bytes()).is_ok());
     let after = page.pairs.last().map(|pair| pair.key.clone());
     let rest = map.scan(&Scan { keys: prefix(""), after, limit: u32::MAX }).unwrap();
     assert_eq!((rest.pairs.len(), rest.more), (1, false));

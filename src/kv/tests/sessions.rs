@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_session_is_named_by_its_entry() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.map.skip(Position::new(1, 1));
     assert_eq!(log.open(0, ALICE), SessionId(2));
     assert_eq!(log.open(0, ALICE), SessionId(3));
@@ -13,7 +13,7 @@ fn a_session_is_named_by_its_entry() {
 
 #[test]
 fn a_request_that_arrives_twice_counts_once() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let reply = Reply::Append { version: 2, length: 1 };
     assert_eq!(log.run(0, session, (1, 1), append("a", "x")), executed(2, reply));
@@ -24,7 +24,7 @@ fn a_request_that_arrives_twice_counts_once() {
 /// Two clients number in one session: a copied process, or one that outlived the log it numbered in.
 #[test]
 fn another_command_under_an_executed_number_is_refused_and_changes_nothing() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let others =
         [delete("a"), append("a", "y"), put("a", "x"), append("b", "x"), compare_and_put("a", 0, "x")];
@@ -89,7 +89,7 @@ fn acknowledged_replies_that_are_still_in_memory_are_no_state() {
 
 #[test]
 fn requests_in_flight_may_arrive_in_any_order() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     for (sequence, text) in [(3, "c"), (1, "a"), (4, "d"), (2, "b")] {
         assert!(matches!(log.run(0, session, (sequence, 1), append("k", text)), Outcome::Executed { .. }));
@@ -104,7 +104,7 @@ fn requests_in_flight_may_arrive_in_any_order() {
 
 #[test]
 fn a_settled_number_is_refused_and_never_run() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(0, session, (1, 1), append("k", "a"));
     log.run(0, session, (2, 2), append("k", "b"));
@@ -116,7 +116,7 @@ fn a_settled_number_is_refused_and_never_run() {
 
 #[test]
 fn a_number_that_was_skipped_is_settled_with_the_rest() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(0, session, (3, 3), append("k", "c"));
     let settled = refused(SessionError::BelowAcknowledged { acked_below: 3 });
@@ -126,7 +126,7 @@ fn a_number_that_was_skipped_is_settled_with_the_rest() {
 
 #[test]
 fn numbers_begin_at_one() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let settled = refused(SessionError::BelowAcknowledged { acked_below: 1 });
     assert_eq!(log.run(0, session, (0, 0), append("k", "a")), settled);
@@ -135,7 +135,7 @@ fn numbers_begin_at_one() {
 
 #[test]
 fn acknowledging_only_rises_and_frees_replies() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     (1..=4).for_each(|sequence| {
         log.run(0, session, (sequence, 1), append("k", "x"));
@@ -153,7 +153,7 @@ fn acknowledging_only_rises_and_frees_replies() {
 
 #[test]
 fn an_acknowledgement_counts_before_its_own_request() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     (1..=4).for_each(|sequence| {
         log.run(0, session, (sequence, 1), append("k", "x"));
@@ -168,7 +168,7 @@ fn an_acknowledgement_counts_before_its_own_request() {
 
 #[test]
 fn the_window_ends_where_it_says() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     assert!(matches!(log.run(0, session, (4, 1), put("a", "x")), Outcome::Executed { .. }));
     let over = refused(SessionError::WindowExceeded { below: 5 });
@@ -181,7 +181,7 @@ fn the_window_ends_where_it_says() {
 
 #[test]
 fn the_highest_numbers_do_not_overflow() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let last = (u64::MAX, u64::MAX);
     assert_eq!(log.run(0, session, last, put("a", "x")), executed(2, Reply::Put { version: 2 }));
@@ -192,7 +192,7 @@ fn the_highest_numbers_do_not_overflow() {
 
 #[test]
 fn a_session_is_its_owners() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, BOB);
     assert_eq!(log.run(500, session, (1, 1), put("a", "x")), refused(SessionError::NotOwner));
     assert_eq!(log.close(500, ALICE, session), refused(SessionError::NotOwner));
@@ -211,7 +211,7 @@ fn a_session_is_its_owners() {
 
 #[test]
 fn what_is_not_there_is_refused() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let gone = refused(SessionError::SessionExpired);
     assert_eq!(log.run(0, SessionId(0), (1, 1), put("a", "x")), gone);
     assert_eq!(log.run(0, SessionId(77), (1, 1), put("a", "x")), gone);
@@ -224,7 +224,7 @@ fn what_is_not_there_is_refused() {
 
 #[test]
 fn sessions_number_on_their_own() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let (one, two) = (log.open(0, ALICE), log.open(0, ALICE));
     log.run(0, one, (1, 1), append("k", "a"));
     assert!(matches!(log.run(0, two, (1, 1), append("k", "b")), Outcome::Executed { .. }));
@@ -233,7 +233,7 @@ fn sessions_number_on_their_own() {
 
 #[test]
 fn a_full_table_refuses_and_evicts_nobody() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let sessions: Vec<_> = (0..4).map(|_| log.open(0, ALICE)).collect();
     assert_eq!(log.apply(999, Request::Open { owner: BOB }), Outcome::TableFull);
     assert!(matches!(log.run(999, sessions[0], (1, 1), put("a", "x")), Outcome::Executed { .. }));
@@ -248,7 +248,7 @@ fn a_full_table_refuses_and_evicts_nobody() {
 
 #[test]
 fn a_burst_leaves_a_session_as_small_as_before() {
-    let mut log = Log::new(Limits { window: 1_024, ..SMALL });
+    let mut log = Log::new(Limits { window: 1_024, ..SMALL_LIMITS });
     let session = log.open(0, ALICE);
     (1..=1_024).for_each(|sequence| {
         log.run(0, session, (sequence, 1), put("a", "x"));

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::*;
-use crate::kv::cached_reply::Kept;
+use crate::kv::cached_reply::CachedReply;
 
 impl Log {
     /// One transaction in a session of its own.
@@ -28,7 +28,7 @@ fn undone(step: usize, why: AbortReason) -> Result<Transacted, Aborted> {
 
 #[test]
 fn each_step_sees_those_before_it() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let steps =
         Transaction::new().put("a", "1").append("a", "2").add("a", 3).put("b", "x").delete("b").delete("c");
     assert_eq!(log.transact(steps), done(2, 15));
@@ -38,7 +38,7 @@ fn each_step_sees_those_before_it() {
 
 #[test]
 fn a_step_that_fails_takes_all_others_back() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("word", "x"));
     log.once(put("full", &i64::MAX.to_string()));
     let (before, begun) = (log.map.pairs.clone(), Transaction::new().put("a", "1").delete("word"));
@@ -62,7 +62,7 @@ fn a_step_that_fails_takes_all_others_back() {
 
 #[test]
 fn conditions_say_what_they_found() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a1", "x"));
     log.once(put("a2", "y"));
     let mut check = |condition: Condition, found: Option<u64>| {
@@ -88,7 +88,7 @@ fn conditions_say_what_they_found() {
 
 #[test]
 fn pushed_keys_rise_and_clearings_are_counted() {
-    let mut log = Log::new(Limits { key_bytes: 32, ..SMALL });
+    let mut log = Log::new(Limits { key_bytes: 32, ..SMALL_LIMITS });
     assert_eq!(log.transact(Transaction::new().push("q/", "one").push("q/", "two")), done(2, 0));
     assert_eq!(log.transact(Transaction::new().push("q/", "three")), done(5, 0));
     let page = log.map.scan(&Scan::prefix("q/")).unwrap();
@@ -106,7 +106,7 @@ fn pushed_keys_rise_and_clearings_are_counted() {
 
 #[test]
 fn a_transaction_that_arrives_twice_counts_once_also_after_a_restore() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let add = |sequence| transact(session, (sequence, 1), Transaction::new().add("n", 1));
     let first = Outcome::Transacted { at: Index(2), result: done(2, 1) };
@@ -130,7 +130,7 @@ fn a_transaction_that_arrives_twice_counts_once_also_after_a_restore() {
 /// switches, not a member's version: logcabin#125, rabbitmq/ra#60, databend#19794.
 #[test]
 fn the_content_has_its_second_version_from_the_first_transaction_on() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     assert_eq!(whole(&log.map.image())[0], 1);
     let _unmet = log.transact(Transaction::new().when(Condition::absent("a")));
@@ -143,7 +143,7 @@ fn the_content_has_its_second_version_from_the_first_transaction_on() {
 
 #[test]
 fn every_result_is_read_back() {
-    let obstacles = [
+    let reasons = [
         AbortReason::NoNumber,
         AbortReason::Overflow,
         AbortReason::TooLong,
@@ -151,22 +151,22 @@ fn every_result_is_read_back() {
         AbortReason::Outside,
     ];
     // It does not compile as long as one is missing above.
-    let _complete = |obstacle: AbortReason| match obstacle {
+    let _complete = |reason: AbortReason| match reason {
         AbortReason::NoNumber
         | AbortReason::Overflow
         | AbortReason::TooLong
         | AbortReason::TooMany
         | AbortReason::Outside => (),
     };
-    let results = obstacles.map(|why| undone(7, why)).into_iter();
+    let results = reasons.map(|why| undone(7, why)).into_iter();
     let unmet = Ok(Transacted::Unmet { condition: 3, current: 9 });
     for result in results.chain([done(5, i64::MIN), done(5, 9), unmet]) {
-        let kept = Kept::from(result);
+        let kept = CachedReply::from(result);
         assert!(kept.is_known(2) && !kept.is_known(1));
         assert_eq!((kept.transacted(), kept.reply()), (Some(result), None));
     }
-    assert!(!Kept { kind: 11, first: 0, second: 0 }.is_known(2));
-    assert!(!Kept { kind: 12, first: 0, second: 0 }.is_known(2));
+    assert!(!CachedReply { kind: 11, first: 0, second: 0 }.is_known(2));
+    assert!(!CachedReply { kind: 12, first: 0, second: 0 }.is_known(2));
 }
 
 #[test]
@@ -180,16 +180,16 @@ fn transactions_have_bounds() {
 
     let count = |pairs| Condition::Count { keys: Keys::prefix(""), pairs: 0..=pairs, since: 0 };
     let counts = |number, pairs| (0..number).fold(Transaction::new(), |all, _| all.when(count(pairs)));
-    assert_eq!(many(16).check(&SMALL), Ok(()));
-    assert_eq!(many(21).check(&SMALL), Err(TransactionError::Length { length: 107, limit: 82 }));
+    assert_eq!(many(16).check(&SMALL_LIMITS), Ok(()));
+    assert_eq!(many(21).check(&SMALL_LIMITS), Err(TransactionError::Length { length: 107, limit: 82 }));
     assert_eq!(counts(4, 1_024).check(&Limits::default()), Ok(()));
     assert_eq!(counts(5, 1_000).check(&Limits::default()), Err(TransactionError::Counted { found: 5_000 }));
     assert_eq!(counts(1, 1_025).check(&Limits::default()), Err(TransactionError::Counted { found: 1_025 }));
 
     let key = "k".repeat(9);
     let long = LimitError::KeyTooLong { length: 9, limit: 8 };
-    assert_eq!(Transaction::new().add(&key, 1).check(&SMALL), Err(long.into()));
-    assert_eq!(Transaction::new().put("", "").check(&SMALL), Err(LimitError::KeyEmpty.into()));
+    assert_eq!(Transaction::new().add(&key, 1).check(&SMALL_LIMITS), Err(long.into()));
+    assert_eq!(Transaction::new().put("", "").check(&SMALL_LIMITS), Err(LimitError::KeyEmpty.into()));
 
     // One long value that is stored over and over would be copied each time.
     log.once(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
@@ -208,22 +208,22 @@ fn transactions_have_bounds() {
 /// What is longest beside its keys and values still fits into an entry.
 #[test]
 fn what_the_limits_allow_can_be_proposed() {
-    let key = "k".repeat(SMALL.key_bytes as usize);
+    let key = "k".repeat(SMALL_LIMITS.key_bytes as usize);
     let start = Bytes::from(key.clone());
     let count = Condition::Count {
-        keys: Keys::Range { start, end: Some(Bytes::from(vec![1; SMALL.value_bytes as usize])) },
+        keys: Keys::Range { start, end: Some(Bytes::from(vec![1; SMALL_LIMITS.value_bytes as usize])) },
         pairs: 1_000..=1_000,
         since: u64::MAX,
     };
     for transaction in [
-        Transaction::new().put(&key, "v".repeat(SMALL.value_bytes as usize)),
+        Transaction::new().put(&key, "v".repeat(SMALL_LIMITS.value_bytes as usize)),
         Transaction::new().add(&key, i64::MIN),
         Transaction::new().when(count),
     ] {
-        assert_eq!(transaction.check(&SMALL), Ok(()));
+        assert_eq!(transaction.check(&SMALL_LIMITS), Ok(()));
         let request = transact(SessionId(u64::MAX), (u64::MAX, u64::MAX), transaction);
         let mut out = Vec::new();
-        Proposal { at: LogTime(u64::MAX), request }.encode_into(&mut out, &SMALL).unwrap();
+        Proposal { at: LogTime(u64::MAX), request }.encode_into(&mut out, &SMALL_LIMITS).unwrap();
     }
     for parts in [1_024, 300, 100] {
         let widest = (0..parts).fold(Transaction::new(), |all, _| all.delete("k"));
@@ -280,7 +280,7 @@ fn seconds(seconds: u64) -> Duration {
 
 #[test]
 fn a_key_goes_when_its_life_is_over_and_not_before() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put("b", "y"));
     assert_eq!(log.map.next_key_expiry(), Some(LogTime(2_000)));
     log.apply(1_999, Request::Tick);
@@ -292,7 +292,7 @@ fn a_key_goes_when_its_life_is_over_and_not_before() {
 
 #[test]
 fn a_life_is_changed_by_a_touch_and_by_a_put_and_not_by_an_addition() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "1", seconds(2)).add_for("n", 1, seconds(2)));
     let version = log.version("a");
     log.apply(1_000, Request::Tick);
@@ -317,7 +317,7 @@ fn a_life_is_changed_by_a_touch_and_by_a_put_and_not_by_an_addition() {
 
 #[test]
 fn a_snapshot_keeps_lives_and_none_without_its_key() {
-    let mut log = Log::new(SMALL);
+    let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put_for("b", "y", seconds(3)));
     let content = whole(&log.map.image());
     let restored = restore(&content, 7).unwrap();

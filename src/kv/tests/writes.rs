@@ -6,19 +6,19 @@ use crate::kv::operation::WriteRef;
 /// Around every length that a number may have.
 const NUMBERS: [u64; 8] = [0, 250, 251, 0xFFFF, 0x1_0000, 0xFFFF_FFFF, 0x1_0000_0000, u64::MAX];
 
-const ROOMY: Limits = Limits { key_bytes: 64, value_bytes: 64, ..SMALL };
+const ROOMY_LIMITS: Limits = Limits { key_bytes: 64, value_bytes: 64, ..SMALL_LIMITS };
 
 /// Both readers say the same of these bytes.
 fn check(bytes: &[u8]) {
-    let expected = Proposal::decode(bytes, &ROOMY).ok().filter(|it| it.request.id().is_some());
-    let read = WriteRef::read_proposal(bytes, &ROOMY);
+    let expected = Proposal::decode(bytes, &ROOMY_LIMITS).ok().filter(|it| it.request.id().is_some());
+    let read = WriteRef::read_proposal(bytes, &ROOMY_LIMITS);
     assert_eq!(read.map(|(at, write)| Proposal { at, request: write.into() }), expected, "{bytes:?}");
     let Some(((at, write), Proposal { request, .. })) = read.zip(expected) else { return };
     assert_eq!(write.payload(1, at), [&[1], bytes].concat());
     assert_eq!(Some(write.operation.fingerprint()), request.fingerprint());
     if let Request::Transact { transact: Transact { transaction, .. }, .. } = request {
         assert!(write.operation.length() <= transaction.length_bound());
-        for limits in [SMALL, ROOMY, Limits { key_bytes: 20, value_bytes: 1, ..SMALL }] {
+        for limits in [SMALL_LIMITS, ROOMY_LIMITS, Limits { key_bytes: 20, value_bytes: 1, ..SMALL_LIMITS }] {
             assert_eq!(write.operation.check(&limits), transaction.check(&limits), "{transaction:?}");
         }
     }
@@ -26,7 +26,7 @@ fn check(bytes: &[u8]) {
 
 fn encoded(at: u64, request: Request) -> Vec<u8> {
     let mut out = Vec::new();
-    Proposal { at: LogTime(at), request }.encode_into(&mut out, &ROOMY).unwrap();
+    Proposal { at: LogTime(at), request }.encode_into(&mut out, &ROOMY_LIMITS).unwrap();
     out
 }
 
@@ -62,7 +62,7 @@ fn transactions() -> [Transaction; 6] {
 #[test]
 fn every_write_is_read_and_nothing_else() {
     for bytes in writes() {
-        assert!(WriteRef::read_proposal(&bytes, &ROOMY).is_some(), "{bytes:?}");
+        assert!(WriteRef::read_proposal(&bytes, &ROOMY_LIMITS).is_some(), "{bytes:?}");
         check(&bytes);
     }
     let (owner, session) = (ALICE, SessionId(7));
@@ -91,7 +91,7 @@ fn both_readers_refuse_the_same_bytes() {
 
 #[test]
 fn a_write_over_the_limit_is_refused_by_both() {
-    let value = Bytes::from(vec![1; ROOMY.proposal_bytes()]);
+    let value = Bytes::from(vec![1; ROOMY_LIMITS.proposal_bytes()]);
     let write = Write {
         id: RequestId { session: SessionId(1), sequence: 1, acked_below: 1 },
         command: Command::Put { key: bytes("k"), value },
@@ -119,7 +119,7 @@ fn a_list_of_too_many_parts_is_refused_by_both() {
 
 #[test]
 fn an_entry_does_what_its_proposal_does() {
-    let (mut one, mut other) = (Log::new(SMALL), Log::new(SMALL));
+    let (mut one, mut other) = (Log::new(SMALL_LIMITS), Log::new(SMALL_LIMITS));
     let session = one.open(0, ALICE);
     assert_eq!(other.open(0, ALICE), session);
     let commands = [put("a", "x"), append("a", "yz"), compare_and_put("a", 3, "w"), delete("a"), delete("a")];

@@ -14,7 +14,7 @@ use super::free_space::FreeSpace;
 use super::peers::PeerOutput;
 use super::reachability::Reachability;
 use super::state_files::StateFiles;
-use crate::clerk::machine::Lent;
+use crate::clerk::machine::LentMap;
 use crate::node::host::{Effects, MembershipEffects, Observation};
 use crate::node::log::threads::WriterHandle;
 use crate::node::membership::files::{NotStored, StateFile};
@@ -91,7 +91,7 @@ impl<F: Fs> Effects for LiveHost<F> {
         self.shared.clients.reply_all(responses);
     }
 
-    fn lend(&mut self, lent: Option<Lent>) {
+    fn lend(&mut self, lent: Option<LentMap>) {
         self.shared.shelf.put(lent);
     }
 

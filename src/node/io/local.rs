@@ -10,7 +10,7 @@ use super::clients::ReplyTo;
 use super::inbox::Lane;
 use super::serve;
 use crate::clerk::LinkEvents;
-use crate::clerk::connection::link::{Handed, Listener, LocalServer};
+use crate::clerk::connection::link::{ConnectionListener, LocalServer, SendOutcome};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::ServerInfo;
 use crate::kv::Owner;
@@ -95,7 +95,7 @@ impl ReplyTo for ToClerk {
     }
 
     fn node_ended(&self, has_answered_all: bool) {
-        if has_answered_all { self.events.closed() } else { self.events.ended() }
+        if has_answered_all { self.events.closed() } else { self.events.on_closed() }
     }
 }
 
@@ -130,13 +130,13 @@ impl LocalServer for ClerkLink {
         Some(Arc::new(Self { shared: self.shared.clone(), owner: self.owner, client }))
     }
 
-    fn send(&self, request: Request) -> Handed {
+    fn send(&self, request: Request) -> SendOutcome {
         let (ids, length) = (request.ids(), request.approximate_len());
         // A closed inbox does not end the link: the responses to earlier requests may still come.
         if let Err(refusal) = serve::submit(&self.shared.inbox, self.client, self.owner, request, length) {
             self.shared.clients.refuse(self.client, ids, &refusal);
         }
-        Handed::Sent
+        SendOutcome::Sent
     }
 }
 

@@ -9,7 +9,7 @@ use raftmap_storage::names::{CLOCK, LEASES};
 use raftmap_storage::types::{DiskId, Index, Term};
 
 use super::state_files::StateFiles;
-use crate::kv::{Image, Leased, LogTime, StateMachine};
+use crate::kv::{Image, LeasedKeyExpiry, LogTime, StateMachine};
 use crate::node::membership::files::{NotStored, sealed, unsealed};
 use crate::node::replica::{Anchor, WallClock};
 
@@ -84,7 +84,7 @@ fn decode_clock(bytes: &[u8]) -> Option<(DiskId, Anchor)> {
     Some((DiskId(*disk), Anchor { term: Term(term), log_time: LogTime(log_time), wall_ms }))
 }
 
-fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = Leased>) -> Vec<u8> {
+fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = LeasedKeyExpiry>) -> Vec<u8> {
     let mut bytes = [LEASES_MAGIC, &disk.0, &index.0.to_le_bytes()].concat();
     for (key, end) in leased {
         bytes.extend(end.0.to_le_bytes().into_iter().chain((key.len() as u32).to_le_bytes()).chain(key));
@@ -92,7 +92,7 @@ fn encode_leases(disk: DiskId, index: Index, leased: impl Iterator<Item = Leased
     sealed(bytes)
 }
 
-fn decode_leases(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<Leased>))> {
+fn decode_leases(bytes: &[u8]) -> Option<(DiskId, (Index, Vec<LeasedKeyExpiry>))> {
     let (disk, rest) = unsealed(bytes, LEASES_MAGIC)?.split_first_chunk()?;
     let ((index, mut rest), mut leased) = (rest.split_first_chunk()?, Vec::new());
     while !rest.is_empty() {

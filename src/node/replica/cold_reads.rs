@@ -8,7 +8,7 @@ use raftmap_storage::table::TableError;
 
 use super::pending::{Origin, ReadWaiter};
 use super::{Asker, Host, Job, Replica, Timed};
-use crate::clerk::machine::{Lent, LentClock};
+use crate::clerk::machine::{LentClock, LentMap};
 use crate::kv::{self, Growth, ReadResult, WatchResponse};
 use crate::node::stop::chain;
 use crate::node::tables::damage::Damage;
@@ -78,7 +78,7 @@ impl Replica {
             query => (Pending::Query(asker, read.arrived), query),
         };
         let clock = Some(LentClock { log_time: self.ttl_clock(), runs_for: Duration::ZERO });
-        let state = Lent {
+        let state = LentMap {
             map: self.map.without_sessions(),
             snapshots: self.read_snapshots.states(),
             is_linearizable: false,

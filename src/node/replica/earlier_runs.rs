@@ -1,5 +1,5 @@
 //! The start of a private map's run. No client outlives a private map, so before it serves, it closes all sessions and deletes
-//! the [leased](crate::kv::Leased) keys. It also removes the keys that have expired.
+//! the [leased](crate::kv::LeasedKeyExpiry) keys. It also removes the keys that have expired.
 //!
 //! Each round proposes ordinary entries for what the applied map still holds. So a crash at any point leaves the rest to the next
 //! run, and a map without leftovers writes nothing. None of these entries counts against the quota.

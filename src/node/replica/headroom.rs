@@ -3,7 +3,7 @@
 //! The leader knows such a write only by its shape, which other writes may have too. So the more common a shape is, the smaller its
 //! share of the headroom: a cache or a queue that has filled the map still leaves room for a lock.
 
-use crate::kv::{Condition, Conditions, Growth, Request, Step};
+use crate::kv::{Condition, ConditionState, Growth, Request, Step};
 
 /// The headroom is this fraction of the quota, within [`BYTES_MIN`] and [`BYTES_MAX`].
 const QUOTA_SHARE: u64 = 16;
@@ -70,17 +70,17 @@ impl Share {
             }
         };
         match steps {
-            [Step::Insert { prefix, value, life_ms: Some(_) }]
+            [Step::Insert { prefix, value, ttl_ms: Some(_) }]
                 if prefix.ends_with(b"/") && value.len() <= VALUE_MAX =>
             {
                 Some(if value.is_empty() { Self::All } else { Self::Most })
             }
-            [Step::Put { key, value, life_ms: Some(_) }]
+            [Step::Put { key, value, ttl_ms: Some(_) }]
                 if value.len() <= VALUE_MAX && conditions.contains(&Condition::absent(key)) =>
             {
                 Some(Self::Half)
             }
-            _ => (growth.adds_only_ttls || growth.conditions != Conditions::Met).then_some(Self::Half),
+            _ => (growth.adds_only_ttls || growth.conditions != ConditionState::Met).then_some(Self::Half),
         }
     }
 }

@@ -12,7 +12,7 @@ use raftmap_storage::types::Index;
 
 use super::expiry::STEP_MAX;
 use super::{Host, Replica};
-use crate::clerk::machine::{Lent, LentClock};
+use crate::clerk::machine::{LentClock, LentMap};
 use crate::raft::RoleKind;
 
 /// What the replica remembers of the current loan.
@@ -72,7 +72,7 @@ impl Replica {
         let snapshots = self.read_snapshots.revision();
         let loan = self.terms().map(|terms| Loan { terms, snapshots, clock });
         if std::mem::replace(&mut self.loan, loan) != loan {
-            host.lend(loan.map(|loan| Lent {
+            host.lend(loan.map(|loan| LentMap {
                 map: self.map.without_sessions(),
                 snapshots: self.read_snapshots.states(),
                 is_linearizable: loan.terms.is_linearizable,

@@ -13,7 +13,7 @@ use raftmap_storage::types::{Index, NodeId};
 
 use super::Replica;
 use super::headroom::{Headroom, Share};
-use crate::kv::{Conditions, Growth, Request};
+use crate::kv::{ConditionState, Growth, Request};
 use crate::node::tables::sizes::TableSizes;
 use crate::wire::client::Refusal;
 use crate::wire::quota::{Quota, QuotaSource};
@@ -243,9 +243,9 @@ impl Replica {
         let (used, accounting) = (self.map.footprint(), &mut self.accounting);
         let expected = used + accounting.reserved;
         let is_futile = match growth.conditions {
-            Conditions::Met => false,
-            Conditions::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
-            Conditions::Outdated => true,
+            ConditionState::Met => false,
+            ConditionState::Unmet => accounting.reservations.is_empty() && !is_expiry_due,
+            ConditionState::Outdated => true,
         };
         if is_futile {
             return Ok(Some(Exemption { freed: Vec::new(), in_headroom: 0, is_futile }));
@@ -272,7 +272,7 @@ impl Replica {
         if fits(accounting.in_headroom + growth.net) {
             return Ok(Some(Exemption { freed: growth.freed, in_headroom: growth.net, is_futile }));
         }
-        if used + growth.net <= quota || fits(growth.net) || growth.conditions == Conditions::Unmet {
+        if used + growth.net <= quota || fits(growth.net) || growth.conditions == ConditionState::Unmet {
             return wait();
         }
         let set_by = self.quota().set_by.unwrap_or(QuotaSource::Setting);

@@ -7,7 +7,7 @@ use raftmap_storage::types::Index;
 use super::pending::ReadWaiter;
 use super::watches::Source;
 use super::{Asker, ClientId, Host, Replica, Timed};
-use crate::kv::{LogTime, PAGE_BYTES, PREFETCH_KEYS, ReadResult, SnapshotRequest, Through};
+use crate::kv::{LoadedThrough, LogTime, PAGE_BYTES, PREFETCH_KEYS, ReadResult, SnapshotRequest};
 use crate::node::membership::NotServing;
 use crate::raft::{ReadIndexError, RoleKind};
 use crate::wire::client::{Answer, Query, Refusal, Response};
@@ -54,7 +54,7 @@ impl Replica {
             Query::WatchRequest(watch)
                 if is_follower
                     && applied.0 < watch.after
-                    && watch.through == Through::All
+                    && watch.through == LoadedThrough::All
                     && watch.wait_ms > 0 =>
             {
                 self.watches.answer_later(asker, watch, host);

@@ -4,7 +4,7 @@ use super::parked::{Parked, ParkedRequests};
 use super::reads::PAGE_COST;
 use super::{Asker, Host};
 use crate::config::TICK;
-use crate::kv::{Effect, History, PAGE_BYTES, StateMachine, Through, WatchRequest, WatchResponse};
+use crate::kv::{Effect, History, LoadedThrough, PAGE_BYTES, StateMachine, WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Refusal, Response};
 
 /// The longest that a request waits for a change.
@@ -77,7 +77,7 @@ impl Watches {
         host: &mut impl Host,
     ) -> Result<usize, Box<WatchRequest>> {
         self.history.allow(self.history_bytes);
-        if watch.through != Through::Nothing && self.leader_may_know_more(&source, watch.after) {
+        if watch.through != LoadedThrough::Nothing && self.leader_may_know_more(&source, watch.after) {
             tell(asker, Err(source.redirect), host);
             return Ok(1);
         }

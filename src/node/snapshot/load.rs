@@ -4,7 +4,7 @@ use std::hint::black_box;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::thread::JoinHandle;
 
-use crate::kv::{Restore, RestoreError, StateMachine};
+use crate::kv::{RestoreError, SnapshotDecoder, StateMachine};
 
 /// The snapshot size from which a thread is worthwhile.
 const LARGE: u64 = 4 << 20;
@@ -13,7 +13,7 @@ const WAITING: usize = 128;
 
 /// A map under construction. Dropping it early leaves nothing behind.
 pub(in crate::node) enum Building {
-    Here(Box<Restore>),
+    Here(Box<SnapshotDecoder>),
     Beside(SyncSender<Vec<u8>>, JoinHandle<Result<StateMachine, RestoreError>>),
 }
 
@@ -25,7 +25,7 @@ impl Building {
     fn beside() -> Option<Self> {
         let (sender, chunks) = sync_channel::<Vec<u8>>(WAITING);
         let thread = std::thread::Builder::new().name("raftmap-build".into()).spawn(move || {
-            let mut restore = Restore::new();
+            let mut restore = SnapshotDecoder::new();
             for chunk in chunks {
                 // glibc grows a thread's heap only by the requested size, which would cost a system call for each page of the
                 // map.

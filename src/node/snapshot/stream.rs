@@ -24,7 +24,7 @@ use raftmap_storage::table::{Changes, Part, Record, Records, TableDir, TableName
 use super::jobs::{LoadError, as_named};
 use super::receive::Refused;
 use super::tables::{map_on, needs_tables};
-use crate::kv::{Limits, Restore, StateMachine};
+use crate::kv::{Limits, SnapshotDecoder, StateMachine};
 use crate::node::shared::lock;
 
 const HEADER_BYTES: usize = 16;
@@ -326,7 +326,7 @@ impl<F: Fs> Incoming<F> {
         let reader = Reader::open_verified(fs, dir, &id)?;
         let admitted = admit(&reader)?;
         check(needs_tables(&reader)?, "its snapshot file")?;
-        let mut restore = Restore::for_tables();
+        let mut restore = SnapshotDecoder::for_tables();
         reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
         let (position, Limits { key_bytes, value_bytes, .. }, pairs) =
             restore.summary().map_err(LoadError::from)?;

@@ -9,10 +9,10 @@ use raftmap_storage::snapshot::{Reader, SnapshotError, Writer as SnapshotWriter}
 use raftmap_storage::table::{Table, TableDir, TableName, Writer};
 
 use super::jobs::{LoadError, as_named};
-use crate::kv::{Frozen, Restore, StateMachine};
+use crate::kv::{FrozenTree, SnapshotDecoder, StateMachine};
 
 /// Writes a frozen tree, even an empty one: the tables must cover every index.
-pub(super) fn flush<F: Fs>(dir: &TableDir<F>, frozen: &Frozen) -> Result<Table, SnapshotError> {
+pub(super) fn flush<F: Fs>(dir: &TableDir<F>, frozen: &FrozenTree) -> Result<Table, SnapshotError> {
     let mut writer = dir.create(frozen.name(), frozen.horizon())?;
     frozen.records().try_for_each(|record| writer.add(record))?;
     writer.publish()
@@ -23,7 +23,7 @@ pub(super) fn flush<F: Fs>(dir: &TableDir<F>, frozen: &Frozen) -> Result<Table, 
 /// # Errors
 /// Its first chunk cannot be read.
 pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
-    Ok(reader.content().next().transpose()?.is_some_and(|start| Restore::needs_tables(&start)))
+    Ok(reader.content().next().transpose()?.is_some_and(|start| SnapshotDecoder::needs_tables(&start)))
 }
 
 /// The map of a snapshot whose pairs are in `tables`, oldest first.
@@ -31,14 +31,14 @@ pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
 /// # Errors
 /// See [`LoadError`].
 pub fn map_on(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, LoadError> {
-    let mut restore = Restore::for_tables();
+    let mut restore = SnapshotDecoder::for_tables();
     reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
     as_named(restore.finish_on(tables)?, reader)
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.
 pub(crate) struct Spilling<F: Fs> {
-    restore: Restore,
+    restore: SnapshotDecoder,
     /// The first error, once there is one.
     writer: Result<Writer<F>, SnapshotError>,
 }
@@ -47,7 +47,7 @@ impl<F: Fs> Spilling<F> {
     pub(crate) fn new(dir: &TableDir<F>, index: u64) -> Self {
         sometimes!("a snapshot was loaded into a table");
         Self {
-            restore: Restore::for_tables(),
+            restore: SnapshotDecoder::for_tables(),
             writer: dir.receive(TableName { after: 0, through: index }, 0),
         }
     }

@@ -7,8 +7,8 @@ use raftmap_storage::snapshot::SnapshotError;
 use raftmap_storage::table::{Table, TableDir, Tombstones};
 
 use super::damage::Damage;
-use crate::clerk::machine::Lent;
-use crate::kv::{self, Frozen, Growth, ReadResult, StateMachine};
+use crate::clerk::machine::LentMap;
+use crate::kv::{self, FrozenTree, Growth, ReadResult, StateMachine};
 use crate::node::host::Input;
 use crate::node::replica::{AppliedBatch, ApplyBatch, BatchError};
 use crate::node::stop::{StopReason, chain};
@@ -24,7 +24,7 @@ pub enum TableJob {
         /// Identifies the result.
         ticket: u64,
         /// The state to read, which blocks.
-        state: Box<Lent>,
+        state: Box<LentMap>,
         /// What to read.
         query: Query,
     },
@@ -65,7 +65,7 @@ pub enum TableJob {
         range: Range<u64>,
     },
     /// Free a tree whose table is written.
-    Discard(Frozen),
+    Discard(FrozenTree),
 }
 
 /// The result of work on tables.

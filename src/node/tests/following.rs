@@ -1,10 +1,11 @@
 //! What members tell those who follow, and reads on any member. Numbers are those of others' bug reports.
 
 use super::*;
-use crate::kv::{Keys, Through, WatchRequest, WatchResponse};
+use crate::kv::{Keys, LoadedThrough, WatchRequest, WatchResponse};
 
 pub(super) fn watch(prefix: &str, after: u64) -> Ask {
-    let watch = WatchRequest { keys: Keys::prefix(prefix), after, through: Through::All, wait_ms: 5_000 };
+    let watch =
+        WatchRequest { keys: Keys::prefix(prefix), after, through: LoadedThrough::All, wait_ms: 5_000 };
     Ask::ReadAt { at_least: Index(after), query: Query::WatchRequest(watch.into()) }
 }
 

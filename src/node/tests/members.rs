@@ -3,7 +3,9 @@
 use raftmap_storage::types::SnapshotId;
 
 use super::*;
-use crate::kv::{Image, Restore, Select, Selected, Transact, Transacted, Transaction, Wanted, WantedKey};
+use crate::kv::{
+    Image, Select, Selected, SnapshotDecoder, Transact, Transacted, Transaction, Wanted, WantedKey,
+};
 use crate::node::replica::Arrived;
 use crate::raft::membership::request::{AdminError, AdminRequest, Joiner, WantedRole};
 
@@ -74,7 +76,7 @@ impl World {
 }
 
 fn map_of(image: &Image) -> StateMachine {
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     image.chunks().map(Result::unwrap).for_each(|chunk| restore.feed(&chunk).expect("sound"));
     restore.finish().expect("whole")
 }

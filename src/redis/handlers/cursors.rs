@@ -12,9 +12,9 @@ use crate::redis::resp::integer;
 const CURSORS_MAX: usize = 4_096;
 
 /// The cursors of one listener.
-pub(in crate::redis) struct Cursors(Mutex<Known>);
+pub(in crate::redis) struct Cursors(Mutex<CursorTables>);
 
-struct Known {
+struct CursorTables {
     last: i64,
     /// One for each scan in progress, so that a long scan evicts no other scan's.
     unused: BTreeMap<i64, Bytes>,
@@ -27,7 +27,7 @@ impl Cursors {
     /// represent.
     pub(in crate::redis) fn new() -> Self {
         let last = (RandomState::new().hash_one(()) >> 12) as i64;
-        Self(Mutex::new(Known { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
+        Self(Mutex::new(CursorTables { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
     }
 
     pub(in crate::redis) fn add(&self, after: Bytes) -> i64 {

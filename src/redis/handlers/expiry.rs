@@ -4,19 +4,19 @@
 use std::time::{Duration, UNIX_EPOCH};
 
 use crate::redis::commands::Command;
-use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
+use crate::redis::reply::{CommandResult, ErrorReply, Reply, refusal};
 use crate::redis::resp::number;
 
 /// Named after the options of `SET`: seconds or milliseconds, relative to now or to the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::redis) enum Unit {
+pub(in crate::redis) enum ExpiryUnit {
     Ex,
     Px,
     ExAt,
     PxAt,
 }
 
-impl Unit {
+impl ExpiryUnit {
     pub(in crate::redis) fn named(option: &str) -> Option<Self> {
         let all = [("EX", Self::Ex), ("PX", Self::Px), ("EXAT", Self::ExAt), ("PXAT", Self::PxAt)];
         all.into_iter().find(|(name, _)| *name == option).map(|(_, unit)| unit)
@@ -30,7 +30,7 @@ impl Unit {
     }
 
     /// The duration until `time`, or zero if it has passed.
-    pub(in crate::redis) fn until(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
+    pub(in crate::redis) fn until(self, time: &[u8], command: &Command) -> Result<Duration, ErrorReply> {
         let now = i64::try_from(now().as_millis()).unwrap_or(i64::MAX);
         let from = match self {
             Self::Ex | Self::Px => now,
@@ -53,12 +53,12 @@ impl Unit {
     }
 
     /// Like `until`, but rejects a `time` that is not positive.
-    pub(in crate::redis) fn positive(self, time: &[u8], command: &Command) -> Result<Duration, Refusal> {
+    pub(in crate::redis) fn positive(self, time: &[u8], command: &Command) -> Result<Duration, ErrorReply> {
         if number(time)? > 0 { self.until(time, command) } else { Err(invalid(command)) }
     }
 }
 
-pub(in crate::redis) fn time(_: &Command) -> Outcome {
+pub(in crate::redis) fn time(_: &Command) -> CommandResult {
     let now = now();
     let parts = [now.as_secs(), now.subsec_micros().into()];
     Ok(Reply::Array(parts.map(|part| Reply::text(part.to_string())).into()))
@@ -68,6 +68,6 @@ fn now() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-fn invalid(command: &Command) -> Refusal {
+fn invalid(command: &Command) -> ErrorReply {
     refusal(format!("invalid expire time in '{}' command", command.name.to_lowercase()))
 }

@@ -4,7 +4,7 @@ use super::cursors::Cursors;
 use crate::redis::channels;
 use crate::redis::commands::Command;
 use crate::redis::glob::Glob;
-use crate::redis::reply::{OK, Outcome, Reply, refusal, syntax};
+use crate::redis::reply::{CommandResult, OK, Reply, refusal, syntax};
 use crate::redis::resp::{number, upper};
 use crate::redis::store::halfway;
 use crate::{Clerk, Keys, Page, Scan};
@@ -14,11 +14,11 @@ const KEYS_MAX: usize = 10_000;
 
 /// The number of keys, without that of published messages.
 pub(in crate::redis) async fn size(clerk: &Clerk) -> crate::Result<u64> {
-    let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::KEY))?;
+    let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::MESSAGES_KEY))?;
     Ok(all.saturating_sub(hidden.is_some().into()))
 }
 
-pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> Outcome {
+pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> CommandResult {
     let ([cursor], options) = command.first()?;
     let after =
         (cursor != "0").then(|| cursors.find(cursor).ok_or_else(|| refusal("invalid cursor"))).transpose()?;
@@ -38,7 +38,7 @@ pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &C
     Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(matching(page, &pattern).collect())]))
 }
 
-pub(in crate::redis) async fn keys(clerk: &Clerk, command: &Command) -> Outcome {
+pub(in crate::redis) async fn keys(clerk: &Clerk, command: &Command) -> CommandResult {
     let ([pattern], _) = command.first()?;
     let pattern = Glob::new(pattern)?;
     let clerk = clerk.with_one_cluster();
@@ -58,11 +58,11 @@ fn matching(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
     page.pairs
         .into_iter()
         .map(|pair| pair.key)
-        .filter(|key| key != channels::KEY && pattern.matches(key))
+        .filter(|key| key != channels::MESSAGES_KEY && pattern.matches(key))
         .map(Reply::Bulk)
 }
 
-pub(in crate::redis) async fn flush(clerk: &Clerk, command: &Command) -> Outcome {
+pub(in crate::redis) async fn flush(clerk: &Clerk, command: &Command) -> CommandResult {
     if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper(option).as_str())) {
         return Err(syntax());
     }

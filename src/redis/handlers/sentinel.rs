@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 
 use crate::Address;
 use crate::redis::commands::Command;
-use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
+use crate::redis::reply::{CommandResult, ErrorReply, Reply, refusal};
 use crate::redis::resp::upper;
 
 /// The name of the one master.
-const MASTER: &str = "raftmap";
+const MASTER_NAME: &str = "raftmap";
 
 /// The host and port at which a client reaches this listener.
 #[derive(Clone, Debug)]
@@ -32,16 +32,20 @@ impl From<SocketAddr> for Endpoint {
 }
 
 /// Without a quorum, each reply is the one that makes clients ask their next sentinel.
-pub(in crate::redis) fn sentinel(command: &Command, own: &Endpoint, quorum: Result<(), Refusal>) -> Outcome {
-    let ([verb], words) = command.first()?;
-    match (upper(verb).as_str(), words) {
-        ("GET-MASTER-ADDR-BY-NAME", [name]) if name == MASTER && quorum.is_ok() => {
+pub(in crate::redis) fn sentinel(
+    command: &Command,
+    own: &Endpoint,
+    quorum: Result<(), ErrorReply>,
+) -> CommandResult {
+    let ([verb], args) = command.first()?;
+    match (upper(verb).as_str(), args) {
+        ("GET-MASTER-ADDR-BY-NAME", [name]) if name == MASTER_NAME && quorum.is_ok() => {
             Ok(Reply::Array(vec![Reply::text(own.host.clone()), Reply::text(own.port.to_string())]))
         }
         ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(Reply::NilArray),
         ("MASTERS", []) => Ok(Reply::Array(vec![master(own, quorum.is_ok())])),
-        ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != MASTER => {
-            Err(refusal(format!("No such master with that name: the master's name is '{MASTER}'")))
+        ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != MASTER_NAME => {
+            Err(refusal(format!("No such master with that name: the master's name is '{MASTER_NAME}'")))
         }
         ("MASTER", [_]) => quorum.map(|()| master(own, true)),
         ("SENTINELS" | "REPLICAS" | "SLAVES", [_]) => quorum.map(|()| Reply::Array(Vec::new())),
@@ -54,7 +58,7 @@ pub(in crate::redis) fn sentinel(command: &Command, own: &Endpoint, quorum: Resu
 
 fn master(own: &Endpoint, is_up: bool) -> Reply {
     let fields = [
-        ("name", MASTER),
+        ("name", MASTER_NAME),
         ("ip", &own.host),
         ("port", &own.port.to_string()),
         ("runid", ""),
@@ -68,7 +72,7 @@ fn master(own: &Endpoint, is_up: bool) -> Reply {
         fields
             .iter()
             .flat_map(|(name, value)| [name, value])
-            .map(|word| Reply::text(word.to_string()))
+            .map(|arg| Reply::text(arg.to_string()))
             .collect(),
     )
 }

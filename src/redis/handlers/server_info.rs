@@ -3,19 +3,19 @@
 use super::keyspace;
 use crate::redis::commands::Command;
 use crate::redis::glob::Glob;
-use crate::redis::reply::{Outcome, Reply, Version, refusal};
+use crate::redis::reply::{CommandResult, Reply, RespVersion, refusal};
 use crate::redis::resp::upper;
-use crate::redis::store::Store;
+use crate::redis::store::DatabaseStore;
 
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
-const LIKE: &str = "7.0.0";
+const REPORTED_REDIS_VERSION: &str = "7.0.0";
 
-pub(in crate::redis) fn ping(command: &Command) -> Outcome {
+pub(in crate::redis) fn ping(command: &Command) -> CommandResult {
     Ok(command.args.first().cloned().map_or(Reply::Status("PONG"), Reply::Bulk))
 }
 
 /// `CONFIG GET` reports the settings of a Redis server with equivalent behaviour.
-pub(in crate::redis) fn config(command: &Command, databases: usize) -> Outcome {
+pub(in crate::redis) fn config(command: &Command, databases: usize) -> CommandResult {
     let ([verb], patterns) = command.first()?;
     if upper(verb) != "GET" {
         return Err(refusal("raftmap knows CONFIG GET alone: it is set up when it is started"));
@@ -41,11 +41,16 @@ pub(in crate::redis) fn config(command: &Command, databases: usize) -> Outcome {
 }
 
 /// Without a quorum, the member describes itself as Redis does a replica that has lost its master.
-pub(in crate::redis) async fn info(command: &Command, stores: &[Store], has_quorum: bool) -> Outcome {
+pub(in crate::redis) async fn info(
+    command: &Command,
+    stores: &[DatabaseStore],
+    has_quorum: bool,
+) -> CommandResult {
     let asked: Vec<String> = command.args.iter().map(|name| upper(name)).collect();
     let names = |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
     let own = env!("CARGO_PKG_VERSION");
-    let server = format!("redis_version:{LIKE}\r\nredis_mode:standalone\r\nraftmap_version:{own}");
+    let server =
+        format!("redis_version:{REPORTED_REDIS_VERSION}\r\nredis_mode:standalone\r\nraftmap_version:{own}");
     let role = if has_quorum { "role:master" } else { "role:slave\r\nmaster_link_status:down" };
     let usual = [
         ("Server", &*server),
@@ -73,10 +78,10 @@ pub(in crate::redis) fn role() -> Reply {
     Reply::Array(vec![Reply::text("master"), Reply::Integer(0), Reply::Array(Vec::new())])
 }
 
-pub(in crate::redis) fn hello(version: Version, id: i64) -> Reply {
+pub(in crate::redis) fn hello(version: RespVersion, id: i64) -> Reply {
     let fields = [
         ("server", Reply::text("raftmap")),
-        ("version", Reply::text(LIKE)),
+        ("version", Reply::text(REPORTED_REDIS_VERSION)),
         ("proto", Reply::Integer(version as i64)),
         ("id", Reply::Integer(id)),
         ("mode", Reply::text("standalone")),

@@ -14,11 +14,11 @@ const STEPS_MAX: u64 = 10_000_000;
 /// The bytes that a library function copies or scans in one step.
 pub(super) const STEP_BYTES: u64 = 32;
 /// The steps between two looks at the clock.
-pub(super) const STRIDE: u32 = 128;
+pub(super) const STEPS_PER_CLOCK_CHECK: u32 = 128;
 
 /// Why a script was stopped.
 #[derive(Clone, Copy, Debug, thiserror::Error)]
-pub(super) enum Stopped {
+pub(super) enum BudgetExceeded {
     #[error("the script was stopped after {STEPS_MAX} instructions, and changed nothing")]
     Steps,
     #[error("the script ran out of processor time")]
@@ -28,17 +28,17 @@ pub(super) enum Stopped {
 }
 
 /// Belongs to the thread that made it. It is `Sync` because `mlua` requires that if any crate turns on its feature `send`.
-pub(super) struct Budget {
+pub(super) struct ScriptBudget {
     /// Above `STEPS_MAX` once the run is stopped, for whatever reason.
     used: AtomicU64,
-    stopped: Mutex<Option<Stopped>>,
+    stopped: Mutex<Option<BudgetExceeded>>,
     /// The thread's processor time at which all scripts end.
     end: Duration,
     /// `end` cannot be reached sooner. Until then the processor time is not read, which takes a system call.
     earliest_end: Mutex<Instant>,
 }
 
-impl Budget {
+impl ScriptBudget {
     /// `time` is for all runs together.
     pub(super) fn new(time: Duration) -> Self {
         let earliest_end = Mutex::new(Instant::now() + time);
@@ -56,13 +56,13 @@ impl Budget {
         *lock(&self.stopped) = None;
     }
 
-    pub(super) fn spend(&self, steps: u64) -> Result<(), Stopped> {
+    pub(super) fn spend(&self, steps: u64) -> Result<(), BudgetExceeded> {
         let steps = steps.min(STEPS_MAX + 1);
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
         if used > STEPS_MAX {
-            Err(self.stop(Stopped::Steps))
-        } else if used % u64::from(STRIDE) < steps && self.is_out_of_time() {
-            Err(self.stop(Stopped::Time))
+            Err(self.stop(BudgetExceeded::Steps))
+        } else if used % u64::from(STEPS_PER_CLOCK_CHECK) < steps && self.is_out_of_time() {
+            Err(self.stop(BudgetExceeded::Time))
         } else {
             Ok(())
         }
@@ -79,7 +79,7 @@ impl Budget {
     }
 
     /// Returns the first reason that was given.
-    pub(super) fn stop(&self, why: Stopped) -> Stopped {
+    pub(super) fn stop(&self, why: BudgetExceeded) -> BudgetExceeded {
         self.used.store(STEPS_MAX + 1, Ordering::Relaxed);
         *lock(&self.stopped).get_or_insert(why)
     }
@@ -94,8 +94,8 @@ fn processor_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
-impl From<Stopped> for mlua::Error {
-    fn from(why: Stopped) -> Self {
+impl From<BudgetExceeded> for mlua::Error {
+    fn from(why: BudgetExceeded) -> Self {
         Self::runtime(why)
     }
 }
@@ -107,10 +107,10 @@ mod tests {
     #[test]
     fn a_thread_that_does_not_run_spends_nothing() {
         let time = Duration::from_millis(200);
-        let budget = Budget::new(time);
+        let budget = ScriptBudget::new(time);
         std::thread::sleep(2 * time);
-        assert!(budget.spend(STRIDE.into()).is_ok());
+        assert!(budget.spend(STEPS_PER_CLOCK_CHECK.into()).is_ok());
         while !budget.is_out_of_time() {}
-        assert!(matches!(budget.spend(STRIDE.into()), Err(Stopped::Time)));
+        assert!(matches!(budget.spend(STEPS_PER_CLOCK_CHECK.into()), Err(BudgetExceeded::Time)));
     }
 }

@@ -10,18 +10,18 @@ const SCRIPTS_MAX: usize = 1_024;
 const BYTES_MAX: usize = 8 << 20;
 
 #[derive(Default)]
-pub(super) struct Cache(Mutex<Cached>);
+pub(super) struct ScriptCache(Mutex<CachedScripts>);
 
 #[derive(Default)]
-struct Cached {
+struct CachedScripts {
     /// Each source, and the value of `uses` at its latest use.
     scripts: BTreeMap<String, (Bytes, u64)>,
     uses: u64,
 }
 
-impl Cache {
+impl ScriptCache {
     pub(super) fn find(&self, sha: &str) -> Option<Bytes> {
-        let Cached { scripts, uses } = &mut *self.cached();
+        let CachedScripts { scripts, uses } = &mut *self.cached();
         let (source, used) = scripts.get_mut(sha)?;
         *uses += 1;
         *used = *uses;
@@ -29,7 +29,7 @@ impl Cache {
     }
 
     pub(super) fn add(&self, sha: String, source: Bytes) {
-        let Cached { scripts, uses } = &mut *self.cached();
+        let CachedScripts { scripts, uses } = &mut *self.cached();
         *uses += 1;
         scripts.insert(sha, (source, *uses));
         while scripts.len() > SCRIPTS_MAX
@@ -44,7 +44,7 @@ impl Cache {
         self.cached().scripts.clear();
     }
 
-    fn cached(&self) -> MutexGuard<'_, Cached> {
+    fn cached(&self) -> MutexGuard<'_, CachedScripts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

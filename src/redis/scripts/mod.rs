@@ -25,23 +25,23 @@ use bytes::Bytes;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout_at};
 
-use self::cache::{Cache, sha1};
-use self::sandbox::{Call, Sandbox};
+use self::cache::{ScriptCache, sha1};
+use self::sandbox::{Sandbox, ScriptCall};
 use super::Options;
-use super::commands::{Command, Kind};
-use super::draft::{Draft, Evaluate};
-use super::reply::{OK, Outcome, Refusal, Reply, refusal};
+use super::commands::{Command, CommandKind};
+use super::draft::{Draft, EvaluateFn};
+use super::reply::{CommandResult, ErrorReply, OK, Reply, refusal};
 use super::resp::upper;
 use crate::Error;
 
 /// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.
-const RUNNING_MAX: usize = 4;
+const RUNNING_SCRIPTS_MAX: usize = 4;
 /// The longest script. Compilation cannot be interrupted, and its time can grow with the square of the length.
 const SOURCE_BYTES_MAX: usize = 64 << 10;
 
 /// The scripts of one listener.
 pub(super) struct Scripts {
-    cache: Cache,
+    cache: ScriptCache,
     running: Arc<Semaphore>,
     /// The processor time for one evaluation of all scripts of a transaction: 500 ms, a third of a command's. A test with a
     /// longer deadline gets up to 2 s.
@@ -52,8 +52,8 @@ impl Scripts {
     /// `None` if scripts are turned off.
     pub(super) fn new(options: &Options) -> Option<Self> {
         options.scripts.then(|| Self {
-            cache: Cache::default(),
-            running: Semaphore::new(RUNNING_MAX).into(),
+            cache: ScriptCache::default(),
+            running: Semaphore::new(RUNNING_SCRIPTS_MAX).into(),
             time_max: (options.deadline / 3).min(Duration::from_secs(2)),
         })
     }
@@ -62,7 +62,7 @@ impl Scripts {
     pub(super) async fn interpret<T: Send + 'static>(
         self: Arc<Self>,
         end: Instant,
-        work: impl FnOnce(&mut Evaluate<'_>) -> T + Send + 'static,
+        work: impl FnOnce(&mut EvaluateFn<'_>) -> T + Send + 'static,
     ) -> crate::Result<T> {
         let evaluated = async {
             let permit = self.running.clone().acquire_owned().await;
@@ -78,8 +78,8 @@ impl Scripts {
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
     fn run(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> crate::Result<Reply> {
         let outcome = match command.kind {
-            Kind::Eval => self.eval(draft, command, sandbox),
-            Kind::Script => self.script(command),
+            CommandKind::Eval => self.eval(draft, command, sandbox),
+            CommandKind::Script => self.script(command),
             _ => return draft.run(command),
         };
         if sandbox.is_out_of_time() {
@@ -91,10 +91,10 @@ impl Scripts {
         draft.charge(0).map(|()| outcome.into())
     }
 
-    fn eval(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> Outcome {
+    fn eval(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> CommandResult {
         let (([script, _], rest), keys) = (command.first()?, command.keys()?);
         let (sha, source) = if command.name.starts_with("EVALSHA") {
-            let unknown = || Refusal("NOSCRIPT No matching script. Please use EVAL.".into());
+            let unknown = || ErrorReply("NOSCRIPT No matching script. Please use EVAL.".into());
             let sha = upper(script).to_ascii_lowercase();
             self.cache.find(&sha).map(|source| (sha, source)).ok_or_else(unknown)?
         } else {
@@ -102,36 +102,36 @@ impl Scripts {
         };
         // The declared keys are read first. Any other key that the script uses costs it one more run.
         keys.iter().filter(|key| !key.is_empty()).for_each(|key| _ = draft.version(key));
-        if keys.iter().any(|key| draft.lacks.contains(key)) {
+        if keys.iter().any(|key| draft.missing_keys.contains(key)) {
             return Ok(Reply::Nil);
         }
         let (flags, body) = split_shebang(&source)?;
         let is_read_only =
             command.name.ends_with("_RO") || flags.split([' ', '=', ',']).any(|flag| flag == "no-writes");
-        let call = Call { sha: &sha, body, keys: &keys, args: &rest[keys.len()..], is_read_only };
+        let call = ScriptCall { sha: &sha, body, keys: &keys, args: &rest[keys.len()..], is_read_only };
         let before = draft.savepoint();
-        sandbox.run(&call, draft).map_err(|Refusal(why)| {
+        sandbox.run(&call, draft).map_err(|ErrorReply(why)| {
             draft.roll_back(before);
-            Refusal(format!("{why} script: {sha}"))
+            ErrorReply(format!("{why} script: {sha}"))
         })
     }
 
-    fn script(&self, command: &Command) -> Outcome {
-        let ([verb], words) = command.first()?;
-        match (upper(verb).as_str(), words) {
+    fn script(&self, command: &Command) -> CommandResult {
+        let ([verb], args) = command.first()?;
+        match (upper(verb).as_str(), args) {
             ("LOAD", [source]) => self.load(source).map(Reply::text),
             ("EXISTS", [_, ..]) => {
                 let exists =
                     |sha: &Bytes| Reply::count(self.cache.find(&upper(sha).to_ascii_lowercase()).is_some());
-                Ok(Reply::Array(words.iter().map(exists).collect()))
+                Ok(Reply::Array(args.iter().map(exists).collect()))
             }
             ("FLUSH", [] | [_])
-                if words.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper(mode).as_str())) =>
+                if args.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper(mode).as_str())) =>
             {
                 self.cache.clear();
                 Ok(OK)
             }
-            ("KILL", []) => Err(Refusal("NOTBUSY No scripts in execution right now.".into())),
+            ("KILL", []) => Err(ErrorReply("NOTBUSY No scripts in execution right now.".into())),
             (verb, _) => Err(refusal(format!(
                 "unknown subcommand or wrong arguments for '{verb}': raftmap knows SCRIPT LOAD, EXISTS, FLUSH, KILL"
             ))),
@@ -139,7 +139,7 @@ impl Scripts {
     }
 
     /// Caches a script if it compiles, and returns its SHA-1.
-    fn load(&self, source: &Bytes) -> Result<String, Refusal> {
+    fn load(&self, source: &Bytes) -> Result<String, ErrorReply> {
         if source.len() > SOURCE_BYTES_MAX {
             return Err(refusal("a script has 64 KiB at most"));
         }
@@ -153,7 +153,7 @@ impl Scripts {
 }
 
 /// Splits off a first line such as `#!lua flags=no-writes`. The body keeps the line break, for the line numbers of errors.
-fn split_shebang(source: &[u8]) -> Result<(&str, &[u8]), Refusal> {
+fn split_shebang(source: &[u8]) -> Result<(&str, &[u8]), ErrorReply> {
     let Some(rest) = source.strip_prefix(b"#!") else { return Ok(("", source)) };
     let (line, body) = rest.split_at(rest.iter().position(|byte| *byte == b'\n').unwrap_or(rest.len()));
     let line = str::from_utf8(line).unwrap_or_default().trim_end();

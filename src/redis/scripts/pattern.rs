@@ -3,7 +3,7 @@
 
 use std::ops::Range;
 
-use super::budget::{Budget, Stopped};
+use super::budget::{BudgetExceeded, ScriptBudget};
 
 /// The limits of Lua 5.2.
 const DEPTH_MAX: usize = 200;
@@ -18,32 +18,36 @@ pub(super) enum Capture {
     Position(usize),
 }
 
-pub(super) enum Failure {
+pub(super) enum MatchFailure {
     /// With Lua's message.
     Malformed(&'static str),
-    Stopped(Stopped),
+    Stopped(BudgetExceeded),
 }
 
-impl From<Stopped> for Failure {
-    fn from(why: Stopped) -> Self {
+impl From<BudgetExceeded> for MatchFailure {
+    fn from(why: BudgetExceeded) -> Self {
         Self::Stopped(why)
     }
 }
 
 pub(super) struct Matcher<'a> {
     text: &'a [u8],
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     /// Those of the latest match.
     pub(super) captures: Vec<Capture>,
 }
 
 impl<'a> Matcher<'a> {
-    pub(super) fn new(text: &'a [u8], budget: &'a Budget) -> Self {
+    pub(super) fn new(text: &'a [u8], budget: &'a ScriptBudget) -> Self {
         Self { text, budget, captures: Vec::new() }
     }
 
     /// The first occurrence of `needle` at or after `from`.
-    pub(super) fn find_plain(&self, needle: &[u8], from: usize) -> Result<Option<Range<usize>>, Failure> {
+    pub(super) fn find_plain(
+        &self,
+        needle: &[u8],
+        from: usize,
+    ) -> Result<Option<Range<usize>>, MatchFailure> {
         for start in from..=self.text.len() {
             self.budget.spend(1 + needle.len() as u64 / 256)?;
             if self.text[start..].starts_with(needle) {
@@ -54,7 +58,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// The first match at or after `from`.
-    pub(super) fn find(&mut self, pattern: &[u8], from: usize) -> Result<Option<Range<usize>>, Failure> {
+    pub(super) fn find(&mut self, pattern: &[u8], from: usize) -> Result<Option<Range<usize>>, MatchFailure> {
         self.budget.spend(pattern.len() as u64)?;
         // A pattern is a C string.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
@@ -69,9 +73,14 @@ impl<'a> Matcher<'a> {
     }
 
     /// The end of a match that starts at `at`. Without a match, the captures are as before.
-    fn matches(&mut self, mut at: usize, mut pattern: &[u8], depth: usize) -> Result<Option<usize>, Failure> {
+    fn matches(
+        &mut self,
+        mut at: usize,
+        mut pattern: &[u8],
+        depth: usize,
+    ) -> Result<Option<usize>, MatchFailure> {
         if depth > DEPTH_MAX {
-            return Err(Failure::Malformed("pattern too complex"));
+            return Err(MatchFailure::Malformed("pattern too complex"));
         }
         loop {
             self.budget.spend(1)?;
@@ -82,7 +91,7 @@ impl<'a> Matcher<'a> {
                 [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
                 [b')', rest @ ..] => return self.close(at, rest, depth),
                 [b'%', b'b', open, close, rest @ ..] => (self.balanced(at, *open, *close)?, rest),
-                [b'%', b'b', ..] => return Err(Failure::Malformed("unbalanced pattern")),
+                [b'%', b'b', ..] => return Err(MatchFailure::Malformed("unbalanced pattern")),
                 [b'%', b'f', rest @ ..] => self.frontier(at, rest)?,
                 [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.repeated(at, *digit)?, rest),
                 _ => match split_class(pattern)? {
@@ -98,7 +107,7 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn fits(&self, at: usize, class: &[u8]) -> Result<bool, Failure> {
+    fn fits(&self, at: usize, class: &[u8]) -> Result<bool, MatchFailure> {
         self.budget.spend(class.len() as u64)?;
         Ok(self.text.get(at).is_some_and(|byte| is_in_class(*byte, class)))
     }
@@ -110,7 +119,7 @@ impl<'a> Matcher<'a> {
         counts: Range<usize>,
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, Failure> {
+    ) -> Result<Option<usize>, MatchFailure> {
         let mut most = 0;
         while most + 1 < counts.end && self.fits(at + most, class)? {
             most += 1;
@@ -129,7 +138,7 @@ impl<'a> Matcher<'a> {
         class: &[u8],
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, Failure> {
+    ) -> Result<Option<usize>, MatchFailure> {
         loop {
             let end = self.matches(at, rest, depth + 1)?;
             if end.is_some() || !self.fits(at, class)? {
@@ -145,9 +154,9 @@ impl<'a> Matcher<'a> {
         at: usize,
         rest: &[u8],
         depth: usize,
-    ) -> Result<Option<usize>, Failure> {
+    ) -> Result<Option<usize>, MatchFailure> {
         if self.captures.len() == CAPTURES_MAX {
-            return Err(Failure::Malformed("too many captures"));
+            return Err(MatchFailure::Malformed("too many captures"));
         }
         self.captures.push(capture);
         let end = self.matches(at, rest, depth + 1)?;
@@ -157,12 +166,12 @@ impl<'a> Matcher<'a> {
         Ok(end)
     }
 
-    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, Failure> {
+    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, MatchFailure> {
         let innermost = self.captures.iter().enumerate().rev().find_map(|(index, capture)| match capture {
             Capture::Open(start) => Some((index, *start)),
             Capture::Text(_) | Capture::Position(_) => None,
         });
-        let (index, start) = innermost.ok_or(Failure::Malformed("invalid pattern capture"))?;
+        let (index, start) = innermost.ok_or(MatchFailure::Malformed("invalid pattern capture"))?;
         self.captures[index] = Capture::Text(start..at);
         let end = self.matches(at, rest, depth + 1)?;
         if end.is_none() {
@@ -172,7 +181,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%b()`.
-    fn balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, Failure> {
+    fn balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, MatchFailure> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
@@ -188,9 +197,9 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%f[set]`. Also returns the pattern after the set.
-    fn frontier<'p>(&self, at: usize, pattern: &'p [u8]) -> Result<(Option<usize>, &'p [u8]), Failure> {
+    fn frontier<'p>(&self, at: usize, pattern: &'p [u8]) -> Result<(Option<usize>, &'p [u8]), MatchFailure> {
         if !pattern.starts_with(b"[") {
-            return Err(Failure::Malformed("missing '[' after '%f' in pattern"));
+            return Err(MatchFailure::Malformed("missing '[' after '%f' in pattern"));
         }
         let (set, rest) = split_class(pattern)?;
         self.budget.spend(set.len() as u64)?;
@@ -199,28 +208,29 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%1` to `%9`.
-    fn repeated(&self, at: usize, digit: u8) -> Result<Option<usize>, Failure> {
+    fn repeated(&self, at: usize, digit: u8) -> Result<Option<usize>, MatchFailure> {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             Some(Capture::Text(range)) => {
                 self.budget.spend(range.len() as u64 / 256)?;
                 Ok(self.text[at..].starts_with(&self.text[range.clone()]).then_some(at + range.len()))
             }
             Some(Capture::Position(_)) => Ok(None),
-            Some(Capture::Open(_)) | None => Err(Failure::Malformed("invalid capture index")),
+            Some(Capture::Open(_)) | None => Err(MatchFailure::Malformed("invalid capture index")),
         }
     }
 }
 
 /// Splits off the first character class: a byte, an escape or a set.
-fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), Failure> {
+fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), MatchFailure> {
     let length = match pattern {
-        [b'%'] => return Err(Failure::Malformed("malformed pattern (ends with '%')")),
+        [b'%'] => return Err(MatchFailure::Malformed("malformed pattern (ends with '%')")),
         [b'%', ..] => 2,
         [b'[', rest @ ..] => {
             // The first member may be `]`.
             let mut end = 1 + usize::from(rest.starts_with(b"^"));
             loop {
-                let member = pattern.get(end).ok_or(Failure::Malformed("malformed pattern (missing ']')"))?;
+                let member =
+                    pattern.get(end).ok_or(MatchFailure::Malformed("malformed pattern (missing ']')"))?;
                 end += 1 + usize::from(*member == b'%');
                 if pattern.get(end) == Some(&b']') {
                     break end + 1;
@@ -258,7 +268,7 @@ fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
 }
 
 fn is_in_escape(byte: u8, letter: u8) -> bool {
-    let is_in = match letter.to_ascii_lowercase() {
+    let is_authenticated = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),
         b'd' => byte.is_ascii_digit(),
@@ -271,5 +281,5 @@ fn is_in_escape(byte: u8, letter: u8) -> bool {
         b'z' => byte == 0,
         _ => return byte == letter,
     };
-    is_in != letter.is_ascii_uppercase()
+    is_authenticated != letter.is_ascii_uppercase()
 }

@@ -11,23 +11,23 @@ use bytes::Bytes;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaOptions, LuaResult, LuaString, LuaTable, LuaValue};
 use mlua::{ChunkMode, FromLuaMulti, HookTriggers, IntoLuaMulti, StdLib, VmState};
 
-use super::budget::{Budget, STEP_BYTES, STRIDE, Stopped};
+use super::budget::{BudgetExceeded, STEP_BYTES, STEPS_PER_CLOCK_CHECK, ScriptBudget};
 use super::cache::sha1;
 use super::json;
-use super::pattern::{Capture, Failure, Matcher};
-use super::values::{self, Reader};
-use crate::redis::commands::{Command, Kind};
+use super::pattern::{Capture, MatchFailure, Matcher};
+use super::values::{self, LuaValueReader};
+use crate::redis::commands::{Command, CommandKind};
 use crate::redis::draft::Draft;
-use crate::redis::reply::{Outcome, Refusal, Reply, refusal};
+use crate::redis::reply::{CommandResult, ErrorReply, Reply, refusal};
 
 /// The memory of one state, including garbage that has not been collected yet.
 pub(super) const MEMORY_MAX: usize = 32 << 20;
 /// A state with more memory in use is not inherited.
-const INHERITED_MAX: usize = 512 << 10;
+const REUSED_STATE_BYTES_MAX: usize = 512 << 10;
 
-static PRELUDE: Module = Module::new("=prelude", include_str!("prelude.lua"));
+static PRELUDE: LuaModule = LuaModule::new("=prelude", include_str!("prelude.lua"));
 
-pub(super) struct Call<'a> {
+pub(super) struct ScriptCall<'a> {
     pub(super) sha: &'a str,
     pub(super) body: &'a [u8],
     pub(super) keys: &'a [Bytes],
@@ -36,7 +36,7 @@ pub(super) struct Call<'a> {
 }
 
 pub(super) struct Sandbox {
-    budget: Arc<Budget>,
+    budget: Arc<ScriptBudget>,
     /// That of the latest script, if it has returned.
     used: Option<Interpreter>,
 }
@@ -51,13 +51,13 @@ struct Interpreter {
 }
 
 /// Lua code of our own, which a process compiles once.
-pub(super) struct Module {
+pub(super) struct LuaModule {
     name: &'static str,
     source: &'static str,
     bytecode: OnceLock<Vec<u8>>,
 }
 
-impl Module {
+impl LuaModule {
     pub(super) const fn new(name: &'static str, source: &'static str) -> Self {
         Self { name, source, bytecode: OnceLock::new() }
     }
@@ -73,14 +73,14 @@ impl Module {
 }
 
 /// Compiles a script without running it.
-pub(super) fn check(body: &[u8]) -> Result<(), Refusal> {
+pub(super) fn check(body: &[u8]) -> Result<(), ErrorReply> {
     state(StdLib::NONE).and_then(|lua| compile(&lua, body).map(drop)).map_err(refused)
 }
 
 impl Sandbox {
     /// `time` is the processor time of all its scripts.
     pub(super) fn new(time: Duration) -> Self {
-        Self { budget: Budget::new(time).into(), used: None }
+        Self { budget: ScriptBudget::new(time).into(), used: None }
     }
 
     pub(super) fn is_out_of_time(&self) -> bool {
@@ -88,7 +88,7 @@ impl Sandbox {
     }
 
     /// Fails if the script raises an error or reaches a limit. The draft may then have some of its writes.
-    pub(super) fn run(&mut self, call: &Call<'_>, draft: &mut Draft) -> Outcome {
+    pub(super) fn run(&mut self, call: &ScriptCall<'_>, draft: &mut Draft) -> CommandResult {
         self.budget.renew();
         let inherited = self.used.take().filter(Interpreter::is_as_new);
         let mut interpreter =
@@ -112,7 +112,7 @@ fn compile(lua: &Lua, body: &[u8]) -> LuaResult<LuaFunction> {
 }
 
 impl Interpreter {
-    fn new(budget: &Arc<Budget>) -> LuaResult<Self> {
+    fn new(budget: &Arc<ScriptBudget>) -> LuaResult<Self> {
         let lua = state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
         let search = metered(&lua, budget, search)?;
         let spend = metered(&lua, budget, |_, budget, steps: f64| Ok(budget.spend(steps as u64)?))?;
@@ -128,10 +128,15 @@ impl Interpreter {
     }
 
     fn is_as_new(&self) -> bool {
-        self.lua.used_memory() <= INHERITED_MAX && self.is_unchanged.call(()).unwrap_or(false)
+        self.lua.used_memory() <= REUSED_STATE_BYTES_MAX && self.is_unchanged.call(()).unwrap_or(false)
     }
 
-    fn evaluate(&mut self, call: &Call<'_>, draft: &mut Draft, budget: &Arc<Budget>) -> LuaResult<Outcome> {
+    fn evaluate(
+        &mut self,
+        call: &ScriptCall<'_>,
+        draft: &mut Draft,
+        budget: &Arc<ScriptBudget>,
+    ) -> LuaResult<CommandResult> {
         let lua = &self.lua;
         let script = match &self.compiled {
             Some((sha, script)) if sha == call.sha => script,
@@ -140,17 +145,17 @@ impl Interpreter {
         let (keys, args) = (values::strings(lua, call.keys)?, values::strings(lua, call.args)?);
         // Set for each run, which restarts its count.
         let hooked = budget.clone();
-        lua.set_hook(HookTriggers::new().every_nth_instruction(STRIDE), move |_, _| {
-            hooked.spend(STRIDE.into())?;
+        lua.set_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CLOCK_CHECK), move |_, _| {
+            hooked.spend(STEPS_PER_CLOCK_CHECK.into())?;
             Ok(VmState::Continue)
         })?;
 
-        let mut reader = Reader { draft, budget };
+        let mut reader = LuaValueReader { draft, budget };
         let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
-            let execute = scope.create_function_mut(|lua, words: LuaTable| {
-                let words = reader.words(&words)?;
-                let reply = execute(reader.draft, words, call.is_read_only)
-                    .map_err(|_| budget.stop(Stopped::Size))?;
+            let execute = scope.create_function_mut(|lua, args: LuaTable| {
+                let args = reader.words(&args)?;
+                let reply = execute(reader.draft, args, call.is_read_only)
+                    .map_err(|_| budget.stop(BudgetExceeded::Size))?;
                 values::to_lua(lua, &reply)
             })?;
             self.run.call((script, execute, keys, args))
@@ -160,7 +165,7 @@ impl Interpreter {
             (true, value) => Ok(reader.reply(&value, 0)?),
             (false, LuaValue::String(why)) => match reader.line(&why)? {
                 why if why.contains("not enough memory") => Err(out_of_memory()),
-                why => Err(Refusal(why)),
+                why => Err(ErrorReply(why)),
             },
             (false, _) => Err(refusal("unknown error")),
         })
@@ -170,24 +175,26 @@ impl Interpreter {
 /// A function for Lua that spends the budget.
 pub(super) fn metered<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
     lua: &Lua,
-    budget: &Arc<Budget>,
-    function: fn(&Lua, &Budget, A) -> LuaResult<R>,
+    budget: &Arc<ScriptBudget>,
+    function: fn(&Lua, &ScriptBudget, A) -> LuaResult<R>,
 ) -> LuaResult<LuaFunction> {
     let budget = budget.clone();
     lua.create_function(move |lua, args| function(lua, &budget, args))
 }
 
 /// A command of `redis.call`. Fails if the draft has become too large.
-fn execute(draft: &mut Draft, words: Vec<Bytes>, is_read_only: bool) -> crate::Result<Reply> {
-    let command = match Command::of(words) {
+fn execute(draft: &mut Draft, args: Vec<Bytes>, is_read_only: bool) -> crate::Result<Reply> {
+    let command = match Command::of(args) {
         Ok(command) => command,
         Err(refusal) => return Ok(Reply::Error(refusal)),
     };
     match command.kind {
-        Kind::Write(_) if is_read_only => {
+        CommandKind::Write(_) if is_read_only => {
             Ok(Reply::Error(refusal("Write commands are not allowed from read-only scripts.")))
         }
-        Kind::Read(_) | Kind::Write(_) | Kind::Local(_) | Kind::Ping => draft.run(&command),
+        CommandKind::Read(_) | CommandKind::Write(_) | CommandKind::Local(_) | CommandKind::Ping => {
+            draft.run(&command)
+        }
         _ => Ok(Reply::Error(refusal(format!("raftmap cannot run '{}' inside a script", command.name)))),
     }
 }
@@ -195,7 +202,7 @@ fn execute(draft: &mut Draft, words: Vec<Bytes>, is_read_only: bool) -> crate::R
 /// Returns what `string.find` does, or `false` and the message for a malformed pattern.
 fn search(
     lua: &Lua,
-    budget: &Budget,
+    budget: &ScriptBudget,
     (text, pattern, init, is_plain): (LuaString, LuaString, f64, bool),
 ) -> LuaResult<LuaMultiValue> {
     let (text, pattern) = (text.as_bytes(), pattern.as_bytes());
@@ -206,8 +213,8 @@ fn search(
     let range = match found {
         Ok(Some(range)) => range,
         Ok(None) => return LuaValue::Nil.into_lua_multi(lua),
-        Err(Failure::Malformed(why)) => return (false, why).into_lua_multi(lua),
-        Err(Failure::Stopped(why)) => return Err(why.into()),
+        Err(MatchFailure::Malformed(why)) => return (false, why).into_lua_multi(lua),
+        Err(MatchFailure::Stopped(why)) => return Err(why.into()),
     };
     let mut results = (range.start + 1, range.end).into_lua_multi(lua)?;
     for capture in matcher.captures {
@@ -220,7 +227,7 @@ fn search(
     Ok(results)
 }
 
-fn refused(error: mlua::Error) -> Refusal {
+fn refused(error: mlua::Error) -> ErrorReply {
     match error {
         mlua::Error::SyntaxError { message, .. } => {
             refusal(format!("Error compiling script (new function): {message}"))
@@ -231,6 +238,6 @@ fn refused(error: mlua::Error) -> Refusal {
     }
 }
 
-fn out_of_memory() -> Refusal {
+fn out_of_memory() -> ErrorReply {
     refusal(format!("the script needs more than {} MiB of memory, and changed nothing", MEMORY_MAX >> 20))
 }

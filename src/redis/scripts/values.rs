@@ -4,9 +4,9 @@
 use bytes::Bytes;
 use mlua::prelude::{Lua, LuaResult, LuaString, LuaTable, LuaValue};
 
-use super::budget::{Budget, STEP_BYTES, Stopped};
+use super::budget::{BudgetExceeded, STEP_BYTES, ScriptBudget};
 use crate::redis::draft::Draft;
-use crate::redis::reply::{Refusal, Reply};
+use crate::redis::reply::{ErrorReply, Reply};
 use crate::redis::resp::WORD_BYTES;
 
 /// The deepest nesting of tables in a script's reply.
@@ -15,15 +15,15 @@ const DEPTH_MAX: usize = 32;
 const RESP3_TYPES: [&str; 5] = ["double", "map", "set", "big_number", "verbatim_string"];
 
 /// Copies values out of Lua.
-pub(super) struct Reader<'a> {
+pub(super) struct LuaValueReader<'a> {
     pub(super) draft: &'a mut Draft,
-    pub(super) budget: &'a Budget,
+    pub(super) budget: &'a ScriptBudget,
 }
 
-impl Reader<'_> {
+impl LuaValueReader<'_> {
     /// The arguments of `redis.call`.
-    pub(super) fn words(&mut self, words: &LuaTable) -> LuaResult<Vec<Bytes>> {
-        words.sequence_values::<LuaString>().map(|word| self.bytes(&word?)).collect()
+    pub(super) fn words(&mut self, args: &LuaTable) -> LuaResult<Vec<Bytes>> {
+        args.sequence_values::<LuaString>().map(|arg| self.bytes(&arg?)).collect()
     }
 
     /// What a script has returned.
@@ -44,7 +44,7 @@ impl Reader<'_> {
             return Err(mlua::Error::runtime(format!("a script's reply nests {DEPTH_MAX} tables at most")));
         }
         if let LuaValue::String(text) = table.raw_get("err")? {
-            return Ok(Reply::Error(Refusal(self.line(&text)?)));
+            return Ok(Reply::Error(ErrorReply(self.line(&text)?)));
         }
         if let LuaValue::String(text) = table.raw_get("ok")? {
             return Ok(Reply::ScriptStatus(self.line(&text)?));
@@ -73,8 +73,8 @@ impl Reader<'_> {
         Ok(Bytes::copy_from_slice(&bytes))
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), Stopped> {
-        self.draft.charge(WORD_BYTES + bytes).map_err(|_| self.budget.stop(Stopped::Size))?;
+    fn charge(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
+        self.draft.charge(WORD_BYTES + bytes).map_err(|_| self.budget.stop(BudgetExceeded::Size))?;
         self.budget.spend(1 + bytes as u64 / STEP_BYTES)
     }
 }
@@ -85,7 +85,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply) -> LuaResult<LuaValue> {
     match reply {
         Reply::Status(text) => field("ok", text),
         Reply::ScriptStatus(text) => field("ok", text),
-        Reply::Error(Refusal(text)) => field("err", text),
+        Reply::Error(ErrorReply(text)) => field("err", text),
         Reply::Integer(number) => Ok(LuaValue::Number(*number as f64)),
         Reply::Bulk(bytes) => lua.create_string(bytes).map(LuaValue::String),
         Reply::Nil | Reply::NilArray => Ok(LuaValue::Boolean(false)),
@@ -98,8 +98,8 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply) -> LuaResult<LuaValue> {
 }
 
 /// `KEYS` or `ARGV`.
-pub(super) fn strings(lua: &Lua, words: &[Bytes]) -> LuaResult<LuaTable> {
+pub(super) fn strings(lua: &Lua, args: &[Bytes]) -> LuaResult<LuaTable> {
     let table = lua.create_table()?;
-    words.iter().try_for_each(|word| table.raw_push(lua.create_string(word)?))?;
+    args.iter().try_for_each(|arg| table.raw_push(lua.create_string(arg)?))?;
     Ok(table)
 }

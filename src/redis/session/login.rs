@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 
-use super::{Session, Standing};
+use super::{LoginState, Session};
 use crate::redis::commands::Command;
 use crate::redis::handlers::server_info;
-use crate::redis::reply::{OK, Outcome, Refusal, Reply, Version, refusal, syntax};
+use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, refusal, syntax};
 use crate::redis::resp::upper;
 
 impl Session {
-    pub(super) fn auth(&mut self, words: &[Bytes]) -> Outcome {
+    pub(super) fn auth(&mut self, args: &[Bytes]) -> CommandResult {
         let wanted = self.server.access.password;
-        if wanted.is_none() && words.len() == 1 {
+        if wanted.is_none() && args.len() == 1 {
             return Err(refusal(
                 "AUTH <password> called without any password configured for the default user",
             ));
@@ -20,19 +20,19 @@ impl Session {
             wanted.is_none_or(|wanted| wanted.contains(&blake3::hash(password)))
                 && user.iter().all(|user| user == "default")
         };
-        if !words.split_last().is_some_and(is_right) {
-            return Err(Refusal("WRONGPASS invalid username-password pair or user is disabled.".into()));
+        if !args.split_last().is_some_and(is_right) {
+            return Err(ErrorReply("WRONGPASS invalid username-password pair or user is disabled.".into()));
         }
-        self.standing = Standing::In;
+        self.login_state = LoginState::Authenticated;
         Ok(OK)
     }
 
-    pub(super) fn hello(&mut self, words: &[Bytes]) -> Outcome {
-        let (version, mut options) = match words {
-            [] => (self.version, words),
-            [version, rest @ ..] if version == "2" => (Version::Two, rest),
-            [version, rest @ ..] if version == "3" => (Version::Three, rest),
-            _ => return Err(Refusal("NOPROTO unsupported protocol version".into())),
+    pub(super) fn hello(&mut self, args: &[Bytes]) -> CommandResult {
+        let (version, mut options) = match args {
+            [] => (self.version, args),
+            [version, rest @ ..] if version == "2" => (RespVersion::Two, rest),
+            [version, rest @ ..] if version == "3" => (RespVersion::Three, rest),
+            _ => return Err(ErrorReply("NOPROTO unsupported protocol version".into())),
         };
         while let [option, rest @ ..] = options {
             options = match (upper(option).as_str(), rest) {
@@ -47,15 +47,15 @@ impl Session {
             };
         }
         if !self.is_in() {
-            return Err(Refusal("NOAUTH HELLO needs AUTH <user> <password> here".into()));
+            return Err(ErrorReply("NOAUTH HELLO needs AUTH <user> <password> here".into()));
         }
         self.version = version;
         Ok(server_info::hello(version, self.id))
     }
 
-    pub(super) fn client(&mut self, command: &Command) -> Outcome {
-        let ([verb], words) = command.first()?;
-        match (upper(verb).as_str(), words) {
+    pub(super) fn client(&mut self, command: &Command) -> CommandResult {
+        let ([verb], args) = command.first()?;
+        match (upper(verb).as_str(), args) {
             ("ID", []) => Ok(Reply::Integer(self.id)),
             ("GETNAME", []) => Ok(Reply::value(self.name.clone())),
             ("SETNAME", [name]) => {

@@ -13,34 +13,34 @@ use tokio::time::Instant;
 
 use self::multi::Multi;
 use super::Server;
-use super::commands::{Command, Kind};
+use super::commands::{Command, CommandKind};
 use super::events::Subscriptions;
 use super::handlers::sentinel::{Endpoint, sentinel};
 use super::handlers::{keyspace, server_info};
-use super::reply::{OK, Outcome, Refusal, Reply, Version, refusal};
+use super::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, refusal};
 use super::resp::number;
-use super::store::{Store, Watched};
+use super::store::{DatabaseStore, WatchedKeys};
 
 /// The size limit of one command, and of all commands queued by `MULTI`.
 const COMMAND_BYTES_MAX: usize = 4 << 20;
 /// The limit on unread reply bytes. Beyond it the connection is closed.
 const OUTPUT_MAX: usize = 32 << 20;
 /// Replaces both limits above until the client has authenticated.
-const STRANGER_BYTES_MAX: usize = 16 << 10;
+const UNAUTHENTICATED_BYTES_MAX: usize = 16 << 10;
 
 pub(super) struct Session {
     server: Arc<Server>,
     id: i64,
     own: Endpoint,
     name: Option<Bytes>,
-    standing: Standing,
-    version: Version,
+    login_state: LoginState,
+    version: RespVersion,
     /// An index into `server.stores`.
     database: usize,
-    watched: Watched,
+    watched: WatchedKeys,
     multi: Option<Multi>,
     /// Parsed commands to execute one by one before more input is parsed.
-    singly: VecDeque<Result<Command, Refusal>>,
+    singly: VecDeque<Result<Command, ErrorReply>>,
     /// The deadline of the next reply.
     end: Instant,
     /// Set by a timeout: until this time, the rest of the pipeline is refused.
@@ -51,9 +51,9 @@ pub(super) struct Session {
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Stranger,
-    In,
+enum LoginState {
+    Unauthenticated,
+    Authenticated,
     Closed,
 }
 
@@ -63,33 +63,37 @@ impl Session {
             id,
             own,
             name: None,
-            standing: if server.access.password.is_some() { Standing::Stranger } else { Standing::In },
-            version: Version::Two,
+            login_state: if server.access.password.is_some() {
+                LoginState::Unauthenticated
+            } else {
+                LoginState::Authenticated
+            },
+            version: RespVersion::Two,
             database: 0,
-            watched: Watched::default(),
+            watched: WatchedKeys::default(),
             multi: None,
             singly: VecDeque::new(),
             end: Instant::now() + server.stores[0].deadline,
             late_until: None,
-            subscriptions: Subscriptions::new(server.stores[0].database.audience.clone()),
+            subscriptions: Subscriptions::new(server.stores[0].database.subscriber_counts.clone()),
             output: BytesMut::new(),
             server,
         }
     }
 
     pub(super) fn is_open(&self) -> bool {
-        self.standing != Standing::Closed
+        self.login_state != LoginState::Closed
     }
 
     pub(super) fn is_in(&self) -> bool {
-        self.standing == Standing::In
+        self.login_state == LoginState::Authenticated
     }
 
-    fn store(&self) -> &Store {
+    fn store(&self) -> &DatabaseStore {
         &self.server.stores[self.database]
     }
 
-    async fn run(&mut self, command: Result<Command, Refusal>) {
+    async fn run(&mut self, command: Result<Command, ErrorReply>) {
         match command.and_then(|command| self.admit(command)) {
             Ok(Some(command)) => match self.carry_out(command).await {
                 Ok(Some(reply)) => self.reply(reply),
@@ -109,16 +113,18 @@ impl Session {
     }
 
     /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
-    fn admit(&mut self, command: Command) -> Result<Option<Command>, Refusal> {
-        let (name, is_in, only_listens) = (command.name, self.is_in(), self.only_listens());
+    fn admit(&mut self, command: Command) -> Result<Option<Command>, ErrorReply> {
+        let (name, is_authenticated, is_subscriber_only) = (command.name, self.is_in(), self.only_listens());
         let lacks_lua = command.kind.needs_lua() && !self.store().runs_scripts();
-        let leaves_database = matches!(command.kind, Kind::Select)
+        let leaves_database = matches!(command.kind, CommandKind::Select)
             && self.selected(&command).is_ok_and(|database| database != self.database);
         match (command.kind, &mut self.multi) {
-            (Kind::Quit | Kind::Reset, _) | (Kind::Auth | Kind::Hello, None) => {}
-            _ if !is_in => return Err(Refusal("NOAUTH Authentication required.".into())),
-            (Kind::Subscribe(_) | Kind::Unsubscribe(_) | Kind::Ping, None) => {}
-            _ if only_listens => return Err(refusal(format!("'{name}' is not allowed while subscribed"))),
+            (CommandKind::Quit | CommandKind::Reset, _) | (CommandKind::Auth | CommandKind::Hello, None) => {}
+            _ if !is_authenticated => return Err(ErrorReply("NOAUTH Authentication required.".into())),
+            (CommandKind::Subscribe(_) | CommandKind::Unsubscribe(_) | CommandKind::Ping, None) => {}
+            _ if is_subscriber_only => {
+                return Err(refusal(format!("'{name}' is not allowed while subscribed")));
+            }
             _ if lacks_lua => {
                 return Err(refusal(format!(
                     "unknown command '{name}': this listener runs no scripts; take a lock by SET key token NX PX ms, release it \
@@ -128,7 +134,8 @@ impl Session {
             (_, multi) if leaves_database && (multi.is_some() || !self.watched.versions.is_empty()) => {
                 return Err(refusal("raftmap cannot change the database after WATCH or MULTI"));
             }
-            (_, None) | (Kind::Multi | Kind::Exec | Kind::Discard | Kind::Watch, _) => {}
+            (_, None)
+            | (CommandKind::Multi | CommandKind::Exec | CommandKind::Discard | CommandKind::Watch, _) => {}
             (_, Some(multi)) => return multi.queue(command).map(|()| None),
         }
         Ok(Some(command))
@@ -136,49 +143,55 @@ impl Session {
 
     /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
     fn only_listens(&self) -> bool {
-        self.version == Version::Two && !self.subscriptions.is_empty()
+        self.version == RespVersion::Two && !self.subscriptions.is_empty()
     }
 
     /// Returns the reply, unless the command has written its own.
-    async fn carry_out(&mut self, mut command: Command) -> Result<Option<Reply>, Refusal> {
+    async fn carry_out(&mut self, mut command: Command) -> Result<Option<Reply>, ErrorReply> {
         let reply = match command.kind {
-            Kind::Read(_) | Kind::Write(_) | Kind::Eval => self.in_time()?.one(&command, self.end).await?,
-            Kind::Script => self.store().one(&command, self.end).await?,
-            Kind::Local(run) => run(&command)?,
-            Kind::Dbsize => Reply::count(keyspace::size(&self.in_time()?.clerk).await?),
-            Kind::Keys => keyspace::keys(&self.in_time()?.clerk, &command).await?,
-            Kind::Scan => keyspace::scan(&self.in_time()?.clerk, &self.server.cursors, &command).await?,
-            Kind::Flush => self.flush(&command).await?,
-            Kind::Watch => self.watch(command.args).await?,
-            Kind::Unwatch => self.unwatch(),
-            Kind::Multi => self.multi()?,
-            Kind::Exec => self.exec(&command).await?,
-            Kind::Discard => self.discard()?,
-            Kind::Subscribe(topic) => return self.subscribe(topic, &command.args).await.map(|()| None),
-            Kind::Unsubscribe(topic) => {
+            CommandKind::Read(_) | CommandKind::Write(_) | CommandKind::Eval => {
+                self.in_time()?.one(&command, self.end).await?
+            }
+            CommandKind::Script => self.store().one(&command, self.end).await?,
+            CommandKind::Local(run) => run(&command)?,
+            CommandKind::Dbsize => Reply::count(keyspace::size(&self.in_time()?.clerk).await?),
+            CommandKind::Keys => keyspace::keys(&self.in_time()?.clerk, &command).await?,
+            CommandKind::Scan => {
+                keyspace::scan(&self.in_time()?.clerk, &self.server.cursors, &command).await?
+            }
+            CommandKind::Flush => self.flush(&command).await?,
+            CommandKind::Watch => self.watch(command.args).await?,
+            CommandKind::Unwatch => self.unwatch(),
+            CommandKind::Multi => self.multi()?,
+            CommandKind::Exec => self.exec(&command).await?,
+            CommandKind::Discard => self.discard()?,
+            CommandKind::Subscribe(topic) => {
+                return self.subscribe(topic, &command.args).await.map(|()| None);
+            }
+            CommandKind::Unsubscribe(topic) => {
                 self.unsubscribe(topic, command.args).await;
                 return Ok(None);
             }
-            Kind::Ping if self.only_listens() => {
+            CommandKind::Ping if self.only_listens() => {
                 self.quorum().await?;
                 Reply::Array(vec![Reply::text("pong"), Reply::Bulk(command.args.pop().unwrap_or_default())])
             }
-            Kind::Ping => self.quorum().await.and(server_info::ping(&command))?,
-            Kind::Info => self.info(&command).await?,
-            Kind::Role => self.quorum().await.map(|()| server_info::role())?,
-            Kind::Sentinel => {
+            CommandKind::Ping => self.quorum().await.and(server_info::ping(&command))?,
+            CommandKind::Info => self.info(&command).await?,
+            CommandKind::Role => self.quorum().await.map(|()| server_info::role())?,
+            CommandKind::Sentinel => {
                 let quorum = self.quorum().await;
                 sentinel(&command, &self.own, quorum)?
             }
-            Kind::Select => {
+            CommandKind::Select => {
                 self.database = self.selected(&command)?;
                 OK
             }
-            Kind::Config => server_info::config(&command, self.server.stores.len())?,
-            Kind::Auth => self.auth(&command.args)?,
-            Kind::Hello => self.hello(&command.args)?,
-            Kind::Client => self.client(&command)?,
-            Kind::Reset => {
+            CommandKind::Config => server_info::config(&command, self.server.stores.len())?,
+            CommandKind::Auth => self.auth(&command.args)?,
+            CommandKind::Hello => self.hello(&command.args)?,
+            CommandKind::Client => self.client(&command)?,
+            CommandKind::Reset => {
                 self.catch_up().await;
                 if !self.is_open() {
                     return Ok(None);
@@ -187,7 +200,7 @@ impl Session {
                 *self = Self { output: std::mem::take(&mut self.output), ..fresh };
                 Reply::Status("RESET")
             }
-            Kind::Quit => {
+            CommandKind::Quit => {
                 self.reply(OK);
                 self.hang_up();
                 return Ok(None);
@@ -197,13 +210,13 @@ impl Session {
     }
 
     /// The database that `SELECT` names.
-    fn selected(&self, command: &Command) -> Result<usize, Refusal> {
+    fn selected(&self, command: &Command) -> Result<usize, ErrorReply> {
         let ([database], _) = command.first()?;
         let database = usize::try_from(number(database)?).ok().filter(|at| *at < self.server.stores.len());
         database.ok_or_else(|| refusal("DB index is out of range: each --redis-prefix makes one database"))
     }
 
-    async fn flush(&mut self, command: &Command) -> Outcome {
+    async fn flush(&mut self, command: &Command) -> CommandResult {
         let own = std::slice::from_ref(self.in_time()?);
         for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
             keyspace::flush(&store.clerk, command).await?;
@@ -211,13 +224,13 @@ impl Session {
         Ok(OK)
     }
 
-    async fn quorum(&mut self) -> Result<(), Refusal> {
+    async fn quorum(&mut self) -> Result<(), ErrorReply> {
         self.in_time()?;
         let confirmed = self.server.health.confirm(self.end).await;
-        confirmed.map_err(Refusal::from).inspect_err(|refusal| self.note_failure(refusal))
+        confirmed.map_err(ErrorReply::from).inspect_err(|refusal| self.note_failure(refusal))
     }
 
-    async fn info(&mut self, command: &Command) -> Outcome {
+    async fn info(&mut self, command: &Command) -> CommandResult {
         let has_quorum = self.quorum().await.is_ok();
         server_info::info(command, &self.server.stores, has_quorum).await
     }
@@ -230,18 +243,18 @@ impl Session {
         if self.is_open() {
             reply.write(self.version, &mut self.output);
         }
-        if self.output.len() > if self.is_in() { OUTPUT_MAX } else { STRANGER_BYTES_MAX } {
+        if self.output.len() > if self.is_in() { OUTPUT_MAX } else { UNAUTHENTICATED_BYTES_MAX } {
             self.close(refusal("unknown outcome: too many replies wait to be read, send less at once"));
         }
     }
 
     /// Ends the connection behind the replies so far.
     fn hang_up(&mut self) {
-        self.standing = Standing::Closed;
+        self.login_state = LoginState::Closed;
     }
 
-    fn close(&mut self, why: Refusal) {
-        if std::mem::replace(&mut self.standing, Standing::Closed) != Standing::Closed {
+    fn close(&mut self, why: ErrorReply) {
+        if std::mem::replace(&mut self.login_state, LoginState::Closed) != LoginState::Closed {
             Reply::Error(why).write(self.version, &mut self.output);
         }
     }

@@ -3,10 +3,10 @@
 use bytes::Bytes;
 
 use super::{COMMAND_BYTES_MAX, Session};
-use crate::redis::commands::{Command, Kind};
+use crate::redis::commands::{Command, CommandKind};
 use crate::redis::handlers::server_info;
-use crate::redis::reply::{OK, Outcome, Refusal, Reply, refusal};
-use crate::redis::store::Watched;
+use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, refusal};
+use crate::redis::store::WatchedKeys;
 
 const WATCHED_MAX: usize = 512;
 
@@ -15,15 +15,21 @@ pub(super) struct Multi {
     commands: Vec<Command>,
     bytes: usize,
     /// A command was rejected, so `EXEC` aborts.
-    is_spoiled: bool,
+    is_aborted: bool,
 }
 
 impl Multi {
-    pub(super) fn queue(&mut self, command: Command) -> Result<(), Refusal> {
-        let on_draft =
-            command.kind.is_drafted() || matches!(command.kind, Kind::Local(_) | Kind::Ping | Kind::Script);
-        let on_session =
-            matches!(command.kind, Kind::Unwatch | Kind::Select | Kind::Config | Kind::Info | Kind::Client);
+    pub(super) fn queue(&mut self, command: Command) -> Result<(), ErrorReply> {
+        let on_draft = command.kind.is_drafted()
+            || matches!(command.kind, CommandKind::Local(_) | CommandKind::Ping | CommandKind::Script);
+        let on_session = matches!(
+            command.kind,
+            CommandKind::Unwatch
+                | CommandKind::Select
+                | CommandKind::Config
+                | CommandKind::Info
+                | CommandKind::Client
+        );
         if !on_draft && !on_session {
             return Err(refusal(format!("raftmap cannot run '{}' inside MULTI", command.name)));
         }
@@ -36,12 +42,12 @@ impl Multi {
     }
 
     pub(super) fn spoil(&mut self) {
-        self.is_spoiled = true;
+        self.is_aborted = true;
     }
 }
 
 impl Session {
-    pub(super) async fn watch(&mut self, keys: Vec<Bytes>) -> Outcome {
+    pub(super) async fn watch(&mut self, keys: Vec<Bytes>) -> CommandResult {
         if self.multi.is_some() {
             return Err(refusal("WATCH inside MULTI is not allowed"));
         }
@@ -49,7 +55,7 @@ impl Session {
         self.read_versions(keys).await.inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))
     }
 
-    async fn read_versions(&mut self, keys: Vec<Bytes>) -> Outcome {
+    async fn read_versions(&mut self, keys: Vec<Bytes>) -> CommandResult {
         if self.watched.versions.len() + keys.len() > WATCHED_MAX {
             return Err(refusal(format!("a connection watches {WATCHED_MAX} keys at most")));
         }
@@ -65,11 +71,11 @@ impl Session {
     }
 
     pub(super) fn unwatch(&mut self) -> Reply {
-        self.watched = Watched::default();
+        self.watched = WatchedKeys::default();
         OK
     }
 
-    pub(super) fn multi(&mut self) -> Outcome {
+    pub(super) fn multi(&mut self) -> CommandResult {
         if self.multi.is_some() {
             return Err(refusal("MULTI calls can not be nested"));
         }
@@ -77,32 +83,32 @@ impl Session {
         Ok(OK)
     }
 
-    pub(super) fn discard(&mut self) -> Outcome {
+    pub(super) fn discard(&mut self) -> CommandResult {
         self.multi.take().map(|_| self.unwatch()).ok_or_else(|| refusal("DISCARD without MULTI"))
     }
 
-    pub(super) async fn exec(&mut self, exec: &Command) -> Outcome {
+    pub(super) async fn exec(&mut self, exec: &Command) -> CommandResult {
         if !exec.args.is_empty() {
             (self.multi, self.watched) = Default::default();
-            return Err(Refusal(
+            return Err(ErrorReply(
                 "EXECABORT Transaction discarded because of: wrong number of arguments for 'exec' command"
                     .into(),
             ));
         }
         let multi = self.multi.take().ok_or_else(|| refusal("EXEC without MULTI"))?;
         let watched = std::mem::take(&mut self.watched);
-        if multi.is_spoiled {
-            return Err(Refusal("EXECABORT Transaction discarded because of previous errors.".into()));
+        if multi.is_aborted {
+            return Err(ErrorReply("EXECABORT Transaction discarded because of previous errors.".into()));
         }
         let Some(mut replies) = self.in_time()?.exec(&multi.commands, &watched, self.end).await? else {
             return Ok(Reply::NilArray);
         };
         for (command, reply) in multi.commands.iter().zip(&mut replies) {
             *reply = Reply::from(match command.kind {
-                Kind::Select => self.selected(command).map(|_| OK),
-                Kind::Config => server_info::config(command, self.server.stores.len()),
-                Kind::Info => self.info(command).await,
-                Kind::Client => self.client(command),
+                CommandKind::Select => self.selected(command).map(|_| OK),
+                CommandKind::Config => server_info::config(command, self.server.stores.len()),
+                CommandKind::Info => self.info(command).await,
+                CommandKind::Client => self.client(command),
                 _ => continue,
             });
         }

@@ -7,15 +7,15 @@ use bytes::Bytes;
 use tokio::time::{Instant, timeout_at};
 
 use super::Session;
-use crate::redis::channels::Topic;
-use crate::redis::events::{Missed, Published};
-use crate::redis::reply::{Refusal, refusal};
+use crate::redis::channels::TopicKind;
+use crate::redis::events::{MissedMessages, Published};
+use crate::redis::reply::{ErrorReply, refusal};
 
 /// What a subscriber's watches get beyond a command's time. Beside many writes, they may have to sit out a long poll of 5 s.
-const CATCH_UP: Duration = Duration::from_secs(6);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(6);
 
 impl Session {
-    pub(super) async fn subscribe(&mut self, topic: Topic, names: &[Bytes]) -> Result<(), Refusal> {
+    pub(super) async fn subscribe(&mut self, topic: TopicKind, names: &[Bytes]) -> Result<(), ErrorReply> {
         let added = match self.in_time() {
             Ok(_) => self.subscriptions.add(&self.server.stores[0].clerk, topic, names).await,
             Err(refusal) => Err(refusal),
@@ -31,7 +31,7 @@ impl Session {
         Ok(())
     }
 
-    pub(super) async fn unsubscribe(&mut self, topic: Topic, names: Vec<Bytes>) {
+    pub(super) async fn unsubscribe(&mut self, topic: TopicKind, names: Vec<Bytes>) {
         self.catch_up().await;
         let confirmations = self.subscriptions.remove(topic, names);
         self.reply_all(confirmations);
@@ -42,23 +42,25 @@ impl Session {
         let index = match self.subscriptions.published_index().await {
             Ok(Some(index)) => index,
             Ok(None) => return,
-            Err(_) => return self.announce(Err(Missed)),
+            Err(_) => return self.announce(Err(MissedMessages)),
         };
-        let end = Instant::now() + self.store().deadline + CATCH_UP;
+        let end = Instant::now() + self.store().deadline + CATCH_UP_TIMEOUT;
         while self.is_open()
-            && let Some(published) =
-                timeout_at(end, self.subscriptions.next_until(index)).await.unwrap_or(Err(Missed)).transpose()
+            && let Some(published) = timeout_at(end, self.subscriptions.next_until(index))
+                .await
+                .unwrap_or(Err(MissedMessages))
+                .transpose()
         {
             self.announce(published);
         }
     }
 
-    pub(in crate::redis) fn announce(&mut self, published: Result<Published, Missed>) {
+    pub(in crate::redis) fn announce(&mut self, published: Result<Published, MissedMessages>) {
         match published {
             Ok(Published { index, messages }) => {
                 messages.iter().for_each(|message| self.reply_all(self.subscriptions.pushes(index, message)))
             }
-            Err(Missed) => {
+            Err(MissedMessages) => {
                 self.close(refusal("messages or keyspace events were missed: read the keys again"))
             }
         }

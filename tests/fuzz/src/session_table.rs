@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use raftmap::kv::{
     AbortReason, Aborted, Command, Condition, Keys, LimitError, Limits, LogTime, Outcome, Owner, PAGE_PAIRS,
-    Proposal, Reply, Request, RequestId, Restore, Scan, SessionError, SessionId, StateMachine, Step,
+    Proposal, Reply, Request, RequestId, Scan, SessionError, SessionId, SnapshotDecoder, StateMachine, Step,
     Transact, Transacted, Transaction, Write,
 };
 use raftmap_storage::types::{Index, Position};
@@ -134,7 +134,7 @@ fn command(input: &mut Input<'_>, model: &Model) -> Command {
 }
 
 fn restored(map: &StateMachine, piece: usize) -> StateMachine {
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     let content: Vec<u8> =
         map.image().chunks().map(Result::unwrap).flat_map(|chunk| chunk.to_vec()).collect();
     content.chunks(piece).for_each(|bytes| restore.feed(bytes).unwrap());

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 use std::sync::OnceLock;
 
 use raftmap::kv::{
-    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, Restore, SessionId, StateMachine, Write,
+    Command, Limits, LogTime, Owner, Proposal, Request, RequestId, SessionId, SnapshotDecoder, StateMachine,
+    Write,
 };
 use raftmap_storage::fs::Fs;
 use raftmap_storage::model::{ModelFs, SECTOR};
@@ -138,7 +139,7 @@ fn restore(mut input: Input<'_>) {
 }
 
 fn restore_in_pieces(content: &[u8], piece: usize) -> Result<StateMachine, raftmap::kv::RestoreError> {
-    let mut restore = Restore::new();
+    let mut restore = SnapshotDecoder::new();
     content.chunks(piece).try_for_each(|bytes| restore.feed(bytes))?;
     restore.finish()
 }

@@ -4,7 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::machine::{CallId, Ending, Machine, Output, Reads, ServerAddress, ServerId, ServerInfo};
+use raftmap::clerk::machine::{
+    CallId, CallOutcome, ClientMachine, Output, Reads, ServerAddress, ServerId, ServerInfo,
+};
 use raftmap::kv::{Command, Owner, Reply};
 use raftmap::wire::client::{
     Answer, Ask, NodeCluster, Query, Request, Response, ServerTiming, decode_request, encode_request,
@@ -30,7 +32,7 @@ const LOG_LENGTH: u64 = 150;
 
 /// See the module's description.
 pub struct Client {
-    pub machine: Machine,
+    pub machine: ClientMachine,
     pub dice: Dice,
     pub recipes: Recipes,
     /// The connection to each server.
@@ -48,10 +50,10 @@ pub struct Client {
     pub stopped: bool,
 }
 
-fn machine(setup: &Setup, dice: &mut Dice) -> Machine {
+fn machine(setup: &Setup, dice: &mut Dice) -> ClientMachine {
     let servers =
         dice.shuffled(setup.nodes).into_iter().map(|at| ServerAddress::Remote(address(at).into())).collect();
-    let mut machine = Machine::new(servers, setup.load.window);
+    let mut machine = ClientMachine::new(servers, setup.load.window);
     if setup.load.keeps_up {
         machine.keep_up();
     }
@@ -342,11 +344,11 @@ impl World {
         }
     }
 
-    fn finish(&mut self, at: usize, call: CallId, ending: Ending) {
-        if matches!(ending, Ending::Done(Answer::Members(_))) {
+    fn finish(&mut self, at: usize, call: CallId, ending: CallOutcome) {
+        if matches!(ending, CallOutcome::Done(Answer::Members(_))) {
             self.trace.sometimes("a clerk was told who the members are");
         }
-        if let Ending::Done(answer) = &ending {
+        if let CallOutcome::Done(answer) = &ending {
             let seen = &mut self.clients[at].recipes.seen;
             *seen = answer.index().unwrap_or_default().0.max(*seen);
         }
@@ -354,19 +356,19 @@ impl World {
             return self.cooked(at, call, ending);
         };
         let end = match ending {
-            Ending::Done(answer) => self.end_of(number, answer),
-            Ending::NotDone(_)
-            | Ending::NoAnswer
-            | Ending::Unreached(_)
-            | Ending::LeaderUnreached { .. }
-            | Ending::ClusterChanged
-            | Ending::ReadOnly
-            | Ending::Full(_) => End::NotDone,
-            Ending::Expired => {
+            CallOutcome::Done(answer) => self.end_of(number, answer),
+            CallOutcome::NotDone(_)
+            | CallOutcome::NoAnswer
+            | CallOutcome::Unreached(_)
+            | CallOutcome::LeaderUnreached { .. }
+            | CallOutcome::ClusterChanged
+            | CallOutcome::ReadOnly
+            | CallOutcome::Full(_) => End::NotDone,
+            CallOutcome::Expired => {
                 self.trace.sometimes("a session expired under a doubtful write");
                 End::Unknown
             }
-            Ending::Unknown => return self.unknown(at, call),
+            CallOutcome::Unknown => return self.unknown(at, call),
         };
         self.end(at, call, end);
     }

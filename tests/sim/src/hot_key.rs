@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use raftmap::clerk::machine::{CallId, Ending};
+use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey};
 use raftmap::wire::client::{Answer, Ask, Query};
 use raftmap::wire::turn::{Cover, Ticket, TurnRequest};
@@ -112,7 +112,7 @@ impl World {
     }
 
     /// Returns whether the call was one of a task's.
-    pub fn incremented(&mut self, at: usize, call: CallId, ending: &Ending) -> bool {
+    pub fn incremented(&mut self, at: usize, call: CallId, ending: &CallOutcome) -> bool {
         let is_calm = self.calm.is_some() || self.setup.hot_key == Some(Calm::Always);
         let (now, client) = (self.now, &mut self.clients[at]);
         let (Some(number), Some(model)) = (client.recipes.hot_key.open.remove(&call), &self.model) else {
@@ -121,7 +121,7 @@ impl World {
         let task = client.recipes.hot_key.tasks.entry(number).or_default();
         let mut pause = Duration::ZERO;
         task.next = match (std::mem::take(&mut task.next), ending) {
-            (next, Ending::Done(Answer::Selected { index, selected: Selected::Ttls(found) })) => {
+            (next, CallOutcome::Done(Answer::Selected { index, selected: Selected::Ttls(found) })) => {
                 let found = found[0].clone().map(|found| found.found);
                 assert_eq!(found.as_ref(), model.get(KEY.as_bytes(), index.0));
                 match (next, client.dice.below(24)) {
@@ -139,8 +139,8 @@ impl World {
                     _ => Next::Commit(found, None),
                 }
             }
-            (next, Ending::Done(Answer::Queued)) => next,
-            (_, Ending::Done(Answer::Transacted { index, result })) => {
+            (next, CallOutcome::Done(Answer::Queued)) => next,
+            (_, CallOutcome::Done(Answer::Transacted { index, result })) => {
                 assert_eq!(
                     model.entry(index.0).outcome,
                     Some(Outcome::Transacted { at: *index, result: *result })

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use raftmap::clerk::machine::{Lent, ReadFloor, Reads};
+use raftmap::clerk::machine::{LentMap, ReadFloor, Reads};
 use raftmap::raft::{Append, Body, Outbound};
 use raftmap::storage::types::Index;
 
@@ -14,7 +14,7 @@ use crate::world::World;
 const AGES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(500)];
 
 /// The index of the state that a linearizable read finds in this loan, if the loan serves one.
-pub fn newest(lent: &Lent) -> Option<Index> {
+pub fn newest(lent: &LentMap) -> Option<Index> {
     lent.serves(Reads::Newest, ReadFloor::default(), Duration::default).then(|| lent.map.applied_index())
 }
 

@@ -133,7 +133,7 @@ impl Model {
 
     /// Whether there are keys that go by themselves.
     pub fn has_lives(&self) -> bool {
-        !self.naive.ends.is_empty()
+        !self.naive.expiries.is_empty()
     }
 }
 

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use raftmap::clerk::machine::Lent;
+use raftmap::clerk::machine::LentMap;
 use raftmap::node::host::{Effects, MembershipEffects, Observation};
 use raftmap::node::io::inbox::{Bounds, Inbox};
 use raftmap::node::io::state_files::StateFiles;
@@ -196,7 +196,7 @@ pub struct Life {
     /// The operator world's expectations of this process.
     pub run: Run,
     /// The map that it lends to in-process readers.
-    pub lent: Option<Lent>,
+    pub lent: Option<LentMap>,
     /// The index at which they read linearizably. Unlike `lent`, it changes in the order of the replica's other effects.
     pub lends_newest: Option<Index>,
     /// Checked up to here.
@@ -258,7 +258,7 @@ pub struct Tray {
     /// The memory of that node.
     pub memory: Option<u64>,
     /// Its lent map.
-    pub lent: Option<Lent>,
+    pub lent: Option<LentMap>,
 }
 
 impl Effects for Tray {
@@ -283,7 +283,7 @@ impl Effects for Tray {
         self.others.push(Effect::Reply(client, response));
     }
 
-    fn lend(&mut self, lent: Option<Lent>) {
+    fn lend(&mut self, lent: Option<LentMap>) {
         self.others.push(Effect::LendNewest(lent.as_ref().and_then(crate::loans::newest)));
         self.lent = lent;
     }

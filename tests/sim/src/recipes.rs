@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::lease::queue::{Line, Place, Turn, sure_until};
-use raftmap::clerk::machine::{CallId, Ending};
+use raftmap::clerk::lease::queue::{LeasedKey, QueueState, WaitQueue, sure_until};
+use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::clerk::watch::cursor::{Cursor, MirrorState};
 use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
 use raftmap::wire::client::{Answer, Query};
@@ -66,7 +66,7 @@ struct Open {
 /// A client's entry in the lock's queue.
 #[derive(Debug)]
 struct Standing {
-    place: Place,
+    place: LeasedKey,
     sure_until: Duration,
     holds: bool,
 }
@@ -98,8 +98,8 @@ fn take_free(permits: u32) -> Transaction {
     line().join(b"", TTL).when(line().has_free(permits))
 }
 
-fn line() -> Line {
-    Line::of(b"r/lock")
+fn line() -> WaitQueue {
+    WaitQueue::of(b"r/lock")
 }
 
 impl Default for Recipes {
@@ -280,13 +280,15 @@ impl World {
         self.client_acts(at);
     }
 
-    pub fn cooked(&mut self, at: usize, call: CallId, ending: Ending) {
+    pub fn cooked(&mut self, at: usize, call: CallId, ending: CallOutcome) {
         if self.incremented(at, call, &ending) {
             return;
         }
         let Some(open) = self.clients[at].recipes.open.remove(&call) else { return };
         self.cook_later(at, open.recipe);
-        let Ending::Done(answer) = ending else { return self.clients[at].machine.forget(self.now, call) };
+        let CallOutcome::Done(answer) = ending else {
+            return self.clients[at].machine.forget(self.now, call);
+        };
         self.check_age(&open, answer.index().expect("all of these tell of a state").0);
         *self.checked.entry("answers by model").or_default() += 1;
         self.take_answer(at, open, answer);
@@ -339,8 +341,8 @@ impl World {
             (Answer::Page { page, .. }, _) => {
                 own.standing =
                     own.standing.take().and_then(|standing| match standing.place.turn(&page, permits) {
-                        Turn::Gone => None,
-                        turn => Some(Standing { holds: turn == Turn::Holds, ..standing }),
+                        QueueState::Gone => None,
+                        turn => Some(Standing { holds: turn == QueueState::Holds, ..standing }),
                     });
             }
             (Answer::Transacted { index, result }, Asked::Commit(asked)) => {

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use super::{Cause, Link, Server, ServerId, Servers, Unreached};
+use super::{ConnectFailure, ConnectFailureKind, LinkState, Server, ServerId, Servers};
 use crate::wire::client::NodeCluster;
 
 /// How long a failed connection attempt counts as evidence that a server is down. Longer than the longest handshake.
-const FAILURE_COUNTS: Duration = Duration::from_secs(5);
+const FAILURE_REMEMBERED_FOR: Duration = Duration::from_secs(5);
 
 impl Servers {
     /// What the server reported about its cluster.
@@ -57,7 +57,7 @@ impl Servers {
 
     /// The connected remote servers.
     pub fn remote_links(&self) -> Vec<ServerId> {
-        let up = self.list.iter().enumerate().filter(|(_, server)| server.link == Link::Up);
+        let up = self.list.iter().enumerate().filter(|(_, server)| server.link == LinkState::Up);
         up.map(|(at, _)| ServerId(at)).filter(|server| self.address(*server).is_some()).collect()
     }
 
@@ -69,12 +69,14 @@ impl Servers {
     /// Whether a server other than `than` may still respond for this client's cluster: it is connected, it has not been tried
     /// recently, or it refused the connection without reporting its cluster.
     pub fn another_may_answer(&self, now: Duration, than: ServerId) -> bool {
-        let has_failed = |(at, failure): &(Duration, Unreached)| {
-            now < *at + FAILURE_COUNTS && failure.cause != Cause::Refusal
+        let has_failed = |(at, failure): &(Duration, ConnectFailure)| {
+            now < *at + FAILURE_REMEMBERED_FOR && failure.cause != ConnectFailureKind::Refusal
         };
         let may_answer = |server: &Server| match server.link {
-            Link::Up | Link::Gone => server.is_up_for_us(),
-            Link::Down { .. } | Link::Connecting { .. } => !server.unreached.as_ref().is_some_and(has_failed),
+            LinkState::Up | LinkState::Gone => server.is_up_for_us(),
+            LinkState::Down { .. } | LinkState::Connecting { .. } => {
+                !server.unreached.as_ref().is_some_and(has_failed)
+            }
         };
         self.list.iter().enumerate().any(|(at, server)| at != than.0 && may_answer(server))
     }

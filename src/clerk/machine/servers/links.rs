@@ -3,7 +3,10 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use super::{Cause, HANDSHAKE, Link, Server, ServerAddress, ServerId, Servers, Unreached};
+use super::{
+    ConnectFailure, ConnectFailureKind, HANDSHAKE_TIMEOUTS, LinkState, Server, ServerAddress, ServerId,
+    Servers,
+};
 
 /// Pause before a server that could not be reached is tried again.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
@@ -11,14 +14,14 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 impl Servers {
     /// The server's current handshake timeout.
     pub fn handshake(&self, server: ServerId) -> Duration {
-        self.list.get(server.0).map_or(HANDSHAKE.0, |server| server.handshake)
+        self.list.get(server.0).map_or(HANDSHAKE_TIMEOUTS.0, |server| server.handshake)
     }
 
     /// A connection was established.
     pub fn link_up(&mut self, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
-        found.link = Link::Up;
-        found.handshake = HANDSHAKE.0;
+        found.link = LinkState::Up;
+        found.handshake = HANDSHAKE_TIMEOUTS.0;
         found.unreached = None;
         found.is_refused = false;
         if !self.current_is_up() {
@@ -27,23 +30,23 @@ impl Servers {
     }
 
     /// A connection could not be made.
-    pub fn connect_failed(&mut self, now: Duration, server: ServerId, why: Unreached) {
+    pub fn connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.unreached = Some((now, why));
-            found.handshake = (found.handshake * 2).min(HANDSHAKE.1);
+            found.handshake = (found.handshake * 2).min(HANDSHAKE_TIMEOUTS.1);
         }
         self.link_down(now, server);
     }
 
     /// Why no server is connected: the latest failure of the most permanent kind.
-    pub fn unreached(&self) -> Option<&Unreached> {
+    pub fn unreached(&self) -> Option<&ConnectFailure> {
         let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
         let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
         latest.map(|(_, failure)| failure).filter(|_| !self.any_is_up())
     }
 
     /// Why the latest connection attempt to `address` failed, if it did.
-    pub fn unreached_at(&self, address: SocketAddr) -> Option<&Unreached> {
+    pub fn unreached_at(&self, address: SocketAddr) -> Option<&ConnectFailure> {
         let server = self.list.iter().find(|server| server.is_at(&address.into()))?;
         server.unreached.as_ref().map(|(_, failure)| failure)
     }
@@ -55,15 +58,15 @@ impl Servers {
 
     /// Whether every server has been tried and has failed permanently. Once one reports a revocation, silence counts as that.
     pub fn is_hopeless(&self) -> bool {
-        let is_revoked = self.unreached().is_some_and(|failure| failure.cause == Cause::Revoked);
+        let is_revoked = self.unreached().is_some_and(|failure| failure.cause == ConnectFailureKind::Revoked);
         let is_hopeless = |server: &Server| {
             let cause = server.unreached.as_ref().map(|(_, failure)| failure.cause);
             match server.link {
-                Link::Up => false,
-                Link::Gone => true,
-                Link::Connecting { .. } | Link::Down { .. } if is_revoked => cause.is_some(),
-                Link::Connecting { .. } => false,
-                Link::Down { .. } => cause == Some(Cause::Stranger),
+                LinkState::Up => false,
+                LinkState::Gone => true,
+                LinkState::Connecting { .. } | LinkState::Down { .. } if is_revoked => cause.is_some(),
+                LinkState::Connecting { .. } => false,
+                LinkState::Down { .. } => cause == Some(ConnectFailureKind::Stranger),
             }
         };
         self.list.iter().all(is_hopeless) && !self.all_gone()
@@ -78,10 +81,10 @@ impl Servers {
     pub fn link_down(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         // The next connection starts without outstanding requests.
-        found.asked = None;
+        found.awaited_since = None;
         found.link = match found.address {
-            ServerAddress::Remote(_) => Link::Down { retry_at: now + RECONNECT_PAUSE },
-            ServerAddress::Local { .. } => Link::Gone,
+            ServerAddress::Remote(_) => LinkState::Down { retry_at: now + RECONNECT_PAUSE },
+            ServerAddress::Local { .. } => LinkState::Gone,
         };
         self.leave(now, server);
     }
@@ -93,15 +96,15 @@ impl Servers {
             let at = (self.current + step) % self.list.len();
             let server = self.list.get_mut(at)?;
             match server.link {
-                Link::Up => {
+                LinkState::Up => {
                     self.current = at;
                     return None;
                 }
-                Link::Connecting { since } if now < since + self.pace.stagger => return None,
-                Link::Connecting { .. } | Link::Gone => {}
-                Link::Down { retry_at } if now < retry_at => {}
-                Link::Down { .. } => {
-                    server.link = Link::Connecting { since: now };
+                LinkState::Connecting { since } if now < since + self.retry_timing.stagger => return None,
+                LinkState::Connecting { .. } | LinkState::Gone => {}
+                LinkState::Down { retry_at } if now < retry_at => {}
+                LinkState::Down { .. } => {
+                    server.link = LinkState::Connecting { since: now };
                     return Some(ServerId(at));
                 }
             }
@@ -112,9 +115,9 @@ impl Servers {
     /// Returns every server that can be dialed now, for the benefit of later calls.
     pub fn connect_all(&mut self, now: Duration) -> impl Iterator<Item = ServerId> {
         self.list.iter_mut().enumerate().filter_map(move |(at, server)| {
-            let due = matches!(server.link, Link::Down { retry_at } if retry_at <= now);
+            let due = matches!(server.link, LinkState::Down { retry_at } if retry_at <= now);
             due.then(|| {
-                server.link = Link::Connecting { since: now };
+                server.link = LinkState::Connecting { since: now };
                 ServerId(at)
             })
         })
@@ -123,9 +126,9 @@ impl Servers {
     /// When `connect` may have more to do. Only future times count, because all that was due has been done.
     pub fn connect_at(&self, now: Duration) -> Option<Duration> {
         let times = self.list.iter().filter_map(|server| match server.link {
-            Link::Connecting { since } => Some(since + self.pace.stagger),
-            Link::Down { retry_at } => Some(retry_at),
-            Link::Up | Link::Gone => None,
+            LinkState::Connecting { since } => Some(since + self.retry_timing.stagger),
+            LinkState::Down { retry_at } => Some(retry_at),
+            LinkState::Up | LinkState::Gone => None,
         });
         times.filter(|at| *at > now).min()
     }

@@ -9,7 +9,7 @@ const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
 
 /// The pauses of a client. None is longer than with servers that report no timing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::clerk::machine) struct Pace {
+pub(in crate::clerk::machine) struct RetryTiming {
     /// The pause before a retry when no server names a reachable leader, and between two probes of a search.
     pub(in crate::clerk::machine) no_leader_pause: Duration,
     /// How long a connection attempt runs before the next server is tried in parallel.
@@ -18,7 +18,7 @@ pub(in crate::clerk::machine) struct Pace {
     pub(in crate::clerk::machine) search_after: Option<Duration>,
 }
 
-impl Default for Pace {
+impl Default for RetryTiming {
     fn default() -> Self {
         Self {
             no_leader_pause: Duration::from_millis(25),
@@ -28,18 +28,18 @@ impl Default for Pace {
     }
 }
 
-impl Pace {
+impl RetryTiming {
     /// The pace for members with these timings. The quickest of them is the first to campaign.
     pub(in crate::clerk::machine) fn of(timings: impl Iterator<Item = ServerTiming>) -> Self {
-        timings.fold(Self::default(), |pace, timing| {
+        timings.fold(Self::default(), |retry_timing, timing| {
             let heartbeat = Duration::from_millis(timing.heartbeat_ms.into()).max(HEARTBEAT_MIN);
             // A follower's timer may have run for one heartbeat when the leader dies.
             let election = Duration::from_millis(timing.election_min_ms.into()).saturating_sub(heartbeat);
             let election = election.max(heartbeat);
             Self {
-                no_leader_pause: pace.no_leader_pause.min(heartbeat),
-                stagger: pace.stagger.min(2 * heartbeat),
-                search_after: Some(pace.search_after.map_or(election, |other| other.min(election))),
+                no_leader_pause: retry_timing.no_leader_pause.min(heartbeat),
+                stagger: retry_timing.stagger.min(2 * heartbeat),
+                search_after: Some(retry_timing.search_after.map_or(election, |other| other.min(election))),
             }
         })
     }

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use raftmap_storage::types::NodeId;
 
-use super::pace::Pace;
-use super::{Link, SILENCE, SUSPICION, ServerId, Servers};
+use super::pace::RetryTiming;
+use super::{LinkState, SILENCE_TIMEOUT, SUSPECT_DURATION, ServerId, Servers};
 use crate::wire::client::ServerTiming;
 
 impl Servers {
@@ -14,16 +14,18 @@ impl Servers {
         if let Some(found) = self.list.get_mut(server.0) {
             (found.node, found.timing) = (Some(node), timing);
         }
-        self.pace = Pace::of(self.list.iter().filter_map(|server| server.timing));
+        self.retry_timing = RetryTiming::of(self.list.iter().filter_map(|server| server.timing));
     }
 
-    pub(in crate::clerk::machine) fn pace(&self) -> Pace {
-        self.pace
+    pub(in crate::clerk::machine) fn pace(&self) -> RetryTiming {
+        self.retry_timing
     }
 
     /// A request was sent `now`. There is no search if the calls leave a silent server sooner than it can have a successor.
     pub(in crate::clerk::machine) fn expect_response(&mut self, now: Duration) {
-        if let Some(after) = self.pace.search_after.filter(|after| *after < SILENCE && self.list.len() > 1) {
+        if let Some(after) =
+            self.retry_timing.search_after.filter(|after| *after < SILENCE_TIMEOUT && self.list.len() > 1)
+        {
             self.search_at(now + after);
         }
     }
@@ -39,17 +41,20 @@ impl Servers {
 
     /// If a search is due, returns the silence that it takes.
     pub(in crate::clerk::machine) fn take_due_search(&mut self, now: Duration) -> Option<Duration> {
-        self.search_at.take_if(|at| *at <= now).and(self.pace.search_after).filter(|_| self.current_is_up())
+        self.search_at
+            .take_if(|at| *at <= now)
+            .and(self.retry_timing.search_after)
+            .filter(|_| self.current_is_up())
     }
 
     /// When the current server last sent any response.
     pub(in crate::clerk::machine) fn current_heard(&self) -> Duration {
-        self.list.get(self.current).map_or(Duration::ZERO, |server| server.heard)
+        self.list.get(self.current).map_or(Duration::ZERO, |server| server.last_response_at)
     }
 
     /// When the current server was first asked after that.
     pub(in crate::clerk::machine) fn current_asked(&self) -> Option<Duration> {
-        self.list.get(self.current)?.asked
+        self.list.get(self.current)?.awaited_since
     }
 
     /// The connected servers that are another node than the current one.
@@ -59,19 +64,19 @@ impl Servers {
             .list
             .iter()
             .enumerate()
-            .filter(|(_, server)| server.link == Link::Up && server.node != current);
+            .filter(|(_, server)| server.link == LinkState::Up && server.node != current);
         others.map(|(at, _)| ServerId(at)).collect()
     }
 
     /// Whether a connected server is this node.
     pub(in crate::clerk::machine) fn knows(&self, node: NodeId) -> bool {
-        self.list.iter().any(|server| server.link == Link::Up && server.node == Some(node))
+        self.list.iter().any(|server| server.link == LinkState::Up && server.node == Some(node))
     }
 
     /// Leaves the silent current server for one that has proved to lead.
     pub(in crate::clerk::machine) fn succeed(&mut self, now: Duration, leader: ServerId) {
         if let Some(silent) = self.list.get_mut(self.current) {
-            (silent.suspect_until, silent.asked) = (now + SUSPICION, None);
+            (silent.suspect_until, silent.awaited_since) = (now + SUSPECT_DURATION, None);
         }
         self.current = leader.0;
     }

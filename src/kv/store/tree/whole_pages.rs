@@ -1,9 +1,9 @@
 //! Inserts a full page of new pairs at once, as a load in key order allows.
 
-use super::{Branch, Child, Retained, Tree, writable};
+use super::{Branch, Child, RetainedMemory, Tree, writable};
 use crate::kv::snapshot::format::StoredPair;
-use crate::kv::store::page::{PAGE_BYTES, Page};
-use crate::kv::store::separators::{self, WIDTH};
+use crate::kv::store::page::{PAGE_BYTES, StoredPage};
+use crate::kv::store::separators::{self, BRANCH_CHILDREN_MAX};
 
 impl Tree {
     /// Stores `pairs`, which are in ascending order and fit into a page, as a page of their own. Returns `false`, and stores
@@ -23,7 +23,7 @@ impl Branch {
         &mut self,
         pairs: &[StoredPair<'_>],
         (first, last): (StoredPair<'_>, StoredPair<'_>),
-        retained: &mut Retained,
+        retained: &mut RetainedMemory,
     ) -> bool {
         let at = self.separators.place(first.key);
         if at != self.separators.place(last.key) {
@@ -33,7 +33,7 @@ impl Branch {
             Some(Child::Branch(below)) => {
                 let below = writable(below, retained);
                 let is_stored = below.put_page(pairs, (first, last), retained);
-                if below.children.len() > WIDTH {
+                if below.children.len() > BRANCH_CHILDREN_MAX {
                     let (separator, right) = below.split();
                     self.insert_after(at, &separator, right);
                 }
@@ -41,13 +41,13 @@ impl Branch {
             }
             Some(Child::Page(page)) if page.records().len() + first.length() > PAGE_BYTES => {
                 let Some((before @ [_, ..], after)) = page.around(first.key, last.key) else { return false };
-                let later = (!after.is_empty()).then(|| Page::copy(after));
+                let later = (!after.is_empty()).then(|| StoredPage::copy(after));
                 if later.is_some() {
                     retained.bytes += retained.held_of_page(page);
-                    *page = Page::copy(before);
+                    *page = StoredPage::copy(before);
                 }
                 let separator = separators::between(page.last_key(), first.key);
-                self.insert_after(at, &separator, Child::Page(Page::of(pairs)));
+                self.insert_after(at, &separator, Child::Page(StoredPage::of(pairs)));
                 if let Some(later) = later {
                     self.insert_after(
                         at + 1,

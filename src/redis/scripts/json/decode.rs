@@ -2,8 +2,8 @@
 
 use mlua::prelude::{Lua, LuaTable, LuaValue};
 
-use super::{DEPTH_MAX, Failure, VALUE_STEPS, number};
-use crate::redis::scripts::budget::{Budget, STEP_BYTES};
+use super::{DEPTH_MAX, JsonFailure, VALUE_STEPS, number};
+use crate::redis::scripts::budget::{STEP_BYTES, ScriptBudget};
 
 enum Token {
     /// One of `{}[]:,`.
@@ -16,14 +16,14 @@ enum Token {
 }
 
 /// A table whose end has not been read yet, and the key of its next value.
-enum Open {
+enum OpenTable {
     Array(LuaTable, usize),
     Object(LuaTable, LuaValue),
 }
 
 struct Decoder<'a> {
     lua: &'a Lua,
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     text: &'a [u8],
     takes_any_number: bool,
     /// Where the latest token began, or where it went wrong.
@@ -34,12 +34,12 @@ struct Decoder<'a> {
 
 pub(super) fn decode(
     lua: &Lua,
-    budget: &Budget,
+    budget: &ScriptBudget,
     text: &[u8],
     settings: &LuaTable,
-) -> Result<LuaValue, Failure> {
+) -> Result<LuaValue, JsonFailure> {
     if text.get(..2).is_some_and(|first| first.contains(&0)) {
-        return Err(Failure::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
+        return Err(JsonFailure::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
     }
     budget.spend(text.len() as u64 / STEP_BYTES)?;
     let takes_any_number = settings.raw_get("decode_invalid_numbers")?;
@@ -52,7 +52,7 @@ pub(super) fn decode(
 }
 
 impl Decoder<'_> {
-    fn value(&mut self, depth_max: usize) -> Result<LuaValue, Failure> {
+    fn value(&mut self, depth_max: usize) -> Result<LuaValue, JsonFailure> {
         let (mut open, mut token) = (Vec::new(), self.token()?);
         loop {
             let mut value = match token {
@@ -60,7 +60,7 @@ impl Decoder<'_> {
                 Token::Mark(b'[' | b'{') if open.len() == depth_max => {
                     let (depth, at) = (depth_max + 1, self.at);
                     let why = format!("Found too many nested data structures ({depth}) at character {at}");
-                    return Err(Failure::Invalid(why));
+                    return Err(JsonFailure::Invalid(why));
                 }
                 Token::Mark(bracket @ (b'[' | b'{')) => {
                     match (bracket, self.lua.create_table()?, self.token()?) {
@@ -68,12 +68,12 @@ impl Decoder<'_> {
                             LuaValue::Table(table)
                         }
                         (b'[', table, first) => {
-                            open.push(Open::Array(table, 1));
+                            open.push(OpenTable::Array(table, 1));
                             token = first;
                             continue;
                         }
                         (_, table, first) => {
-                            open.push(Open::Object(table, self.key(first)?));
+                            open.push(OpenTable::Object(table, self.key(first)?));
                             token = self.token()?;
                             continue;
                         }
@@ -96,10 +96,10 @@ impl Decoder<'_> {
     }
 
     /// Stores a value, and reads up to the table's next one. Returns the table if it has no more.
-    fn store(&mut self, open: &mut Open, value: LuaValue) -> Result<Option<LuaTable>, Failure> {
+    fn store(&mut self, open: &mut OpenTable, value: LuaValue) -> Result<Option<LuaTable>, JsonFailure> {
         self.budget.spend(VALUE_STEPS)?;
         match open {
-            Open::Array(table, index) => {
+            OpenTable::Array(table, index) => {
                 table.raw_set(*index, value)?;
                 match self.token()? {
                     Token::Mark(b']') => return Ok(Some(table.clone())),
@@ -107,7 +107,7 @@ impl Decoder<'_> {
                     other => return Err(self.expected("comma or array end", &other)),
                 }
             }
-            Open::Object(table, key) => {
+            OpenTable::Object(table, key) => {
                 table.raw_set(&*key, value)?;
                 match self.token()? {
                     Token::Mark(b'}') => return Ok(Some(table.clone())),
@@ -120,7 +120,7 @@ impl Decoder<'_> {
     }
 
     /// Also reads the colon.
-    fn key(&mut self, token: Token) -> Result<LuaValue, Failure> {
+    fn key(&mut self, token: Token) -> Result<LuaValue, JsonFailure> {
         let Token::Value(key @ LuaValue::String(_)) = token else {
             return Err(self.expected("object key string", &token));
         };
@@ -130,7 +130,7 @@ impl Decoder<'_> {
         }
     }
 
-    fn token(&mut self) -> Result<Token, Failure> {
+    fn token(&mut self) -> Result<Token, JsonFailure> {
         self.budget.spend(1)?;
         self.at += self.text[self.at..].iter().take_while(|byte| b" \t\n\r".contains(byte)).count();
         self.start = self.at;
@@ -159,7 +159,7 @@ impl Decoder<'_> {
         Ok(token)
     }
 
-    fn string(&mut self) -> Result<Token, Failure> {
+    fn string(&mut self) -> Result<Token, JsonFailure> {
         let mut bytes = Vec::new();
         self.at += 1;
         let why = loop {
@@ -193,7 +193,7 @@ impl Decoder<'_> {
         Ok(Token::Invalid(why))
     }
 
-    fn expected(&self, what: &str, found: &Token) -> Failure {
+    fn expected(&self, what: &str, found: &Token) -> JsonFailure {
         let found = match found {
             Token::Mark(b'{') => "T_OBJ_BEGIN",
             Token::Mark(b'}') => "T_OBJ_END",
@@ -208,7 +208,7 @@ impl Decoder<'_> {
             Token::End => "T_END",
             Token::Invalid(why) => why,
         };
-        Failure::Invalid(format!("Expected {what} but found {found} at character {}", self.start + 1))
+        JsonFailure::Invalid(format!("Expected {what} but found {found} at character {}", self.start + 1))
     }
 }
 

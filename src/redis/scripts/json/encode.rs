@@ -2,12 +2,12 @@
 
 use mlua::prelude::{Lua, LuaFunction, LuaTable, LuaValue};
 
-use super::{DEPTH_MAX, Failure, VALUE_STEPS, number};
-use crate::redis::scripts::budget::{Budget, STEP_BYTES};
+use super::{DEPTH_MAX, JsonFailure, VALUE_STEPS, number};
+use crate::redis::scripts::budget::{STEP_BYTES, ScriptBudget};
 use crate::redis::scripts::sandbox::MEMORY_MAX;
 
 /// A table whose end has not been written yet.
-enum Open {
+enum OpenTable {
     Array {
         table: LuaTable,
         written: usize,
@@ -21,7 +21,7 @@ enum Open {
 }
 
 struct Encoder<'a> {
-    budget: &'a Budget,
+    budget: &'a ScriptBudget,
     settings: &'a LuaTable,
     /// Lua's `next`, which gives the keys of an object their order.
     next: &'a LuaFunction,
@@ -31,11 +31,11 @@ struct Encoder<'a> {
 
 pub(super) fn encode(
     lua: &Lua,
-    budget: &Budget,
+    budget: &ScriptBudget,
     value: LuaValue,
     settings: &LuaTable,
     next: &LuaFunction,
-) -> Result<LuaValue, Failure> {
+) -> Result<LuaValue, JsonFailure> {
     let depth_max = DEPTH_MAX.min(settings.raw_get("encode_max_depth")?);
     let digits = settings.raw_get("encode_number_precision")?;
     let mut encoder = Encoder { budget, settings, next, digits, text: Vec::new() };
@@ -43,7 +43,7 @@ pub(super) fn encode(
     loop {
         match due {
             Some(LuaValue::Table(_)) if open.len() == depth_max => {
-                return Err(Failure::Invalid(format!(
+                return Err(JsonFailure::Invalid(format!(
                     "Cannot serialise, excessive nesting ({})",
                     depth_max + 1
                 )));
@@ -60,15 +60,15 @@ pub(super) fn encode(
 
 impl Encoder<'_> {
     /// Writes a value, but of a table only its bracket.
-    fn begin(&mut self, value: LuaValue) -> Result<Option<Open>, Failure> {
+    fn begin(&mut self, value: LuaValue) -> Result<Option<OpenTable>, JsonFailure> {
         self.budget.spend(VALUE_STEPS)?;
         match value {
             LuaValue::Table(table) => {
                 let length = self.array_length(&table)?;
                 self.write(if length > 0 { b"[" } else { b"{" })?;
                 return Ok(Some(match length {
-                    0 => Open::Object { table, key: LuaValue::Nil },
-                    _ => Open::Array { table, written: 0, length },
+                    0 => OpenTable::Object { table, key: LuaValue::Nil },
+                    _ => OpenTable::Array { table, written: 0, length },
                 }));
             }
             LuaValue::String(text) => self.string(&text.as_bytes())?,
@@ -80,15 +80,15 @@ impl Encoder<'_> {
     }
 
     /// Writes what comes before the table's next value and returns that value, or else writes the table's end.
-    fn advance(&mut self, open: &mut Open) -> Result<Option<LuaValue>, Failure> {
+    fn advance(&mut self, open: &mut OpenTable) -> Result<Option<LuaValue>, JsonFailure> {
         match open {
-            Open::Array { written, length, .. } if written == length => self.write(b"]").map(|()| None),
-            Open::Array { table, written, .. } => {
+            OpenTable::Array { written, length, .. } if written == length => self.write(b"]").map(|()| None),
+            OpenTable::Array { table, written, .. } => {
                 self.write(if *written > 0 { b"," } else { b"" })?;
                 *written += 1;
                 Ok(Some(table.raw_get(*written)?))
             }
-            Open::Object { table, key } => {
+            OpenTable::Object { table, key } => {
                 let (is_first, value) =
                     (key.is_nil(), self.next.call::<(LuaValue, LuaValue)>((&*table, &*key))?);
                 *key = value.0;
@@ -102,7 +102,7 @@ impl Encoder<'_> {
     }
 
     /// 0 for an object.
-    fn array_length(&self, table: &LuaTable) -> Result<usize, Failure> {
+    fn array_length(&self, table: &LuaTable) -> Result<usize, JsonFailure> {
         let (mut length, mut items) = (0, 0_usize);
         for pair in table.pairs::<LuaValue, LuaValue>() {
             self.budget.spend(VALUE_STEPS / 2)?;
@@ -121,11 +121,11 @@ impl Encoder<'_> {
         match ratio > 0 && length > items.saturating_mul(ratio) && length > safe {
             false => Ok(length),
             true if self.settings.raw_get("sparse_convert")? => Ok(0),
-            true => Err(Failure::Invalid("Cannot serialise table: excessively sparse array".into())),
+            true => Err(JsonFailure::Invalid("Cannot serialise table: excessively sparse array".into())),
         }
     }
 
-    fn key(&mut self, key: &LuaValue) -> Result<(), Failure> {
+    fn key(&mut self, key: &LuaValue) -> Result<(), JsonFailure> {
         self.budget.spend(VALUE_STEPS)?;
         if let LuaValue::String(text) = key {
             self.string(&text.as_bytes())?;
@@ -137,7 +137,7 @@ impl Encoder<'_> {
         self.write(b"\":")
     }
 
-    fn number(&mut self, number: f64) -> Result<(), Failure> {
+    fn number(&mut self, number: f64) -> Result<(), JsonFailure> {
         if number.is_finite() {
             self.budget.spend(VALUE_STEPS)?;
             return self.write(number::print(number, self.digits).as_bytes());
@@ -149,7 +149,7 @@ impl Encoder<'_> {
         }
     }
 
-    fn string(&mut self, mut rest: &[u8]) -> Result<(), Failure> {
+    fn string(&mut self, mut rest: &[u8]) -> Result<(), JsonFailure> {
         self.budget.spend(rest.len() as u64 / STEP_BYTES)?;
         self.write(b"\"")?;
         while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f))
@@ -172,9 +172,9 @@ impl Encoder<'_> {
     }
 
     /// A table can hold one string many times, so the text may be far larger than the state.
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Failure> {
+    fn write(&mut self, bytes: &[u8]) -> Result<(), JsonFailure> {
         if self.text.len() + bytes.len() > MEMORY_MAX {
-            return Err(Failure::Invalid("not enough memory".into()));
+            return Err(JsonFailure::Invalid("not enough memory".into()));
         }
         self.text.extend_from_slice(bytes);
         Ok(())
@@ -185,7 +185,7 @@ fn as_number(value: &LuaValue) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
 }
 
-fn unfit(value: &LuaValue, why: &str) -> Failure {
+fn unfit(value: &LuaValue, why: &str) -> JsonFailure {
     let kind = if value.is_null() { "userdata" } else { value.type_name() };
-    Failure::Invalid(format!("Cannot serialise {kind}: {why}"))
+    JsonFailure::Invalid(format!("Cannot serialise {kind}: {why}"))
 }

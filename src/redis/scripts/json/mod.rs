@@ -10,39 +10,39 @@ use std::sync::Arc;
 use mlua::IntoLuaMulti;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaResult, LuaTable, LuaValue};
 
-use super::budget::{Budget, Stopped};
-use super::sandbox::{Module, metered};
+use super::budget::{BudgetExceeded, ScriptBudget};
+use super::sandbox::{LuaModule, metered};
 
 /// The deepest nesting, whatever a script sets. Each level holds two of the 8,000 references that Rust can have into a state.
 const DEPTH_MAX: usize = 2_000;
 /// What one value costs, besides its bytes.
 const VALUE_STEPS: u64 = 8;
 
-static LIBRARY: Module = Module::new("=cjson", include_str!("library.lua"));
+static LIBRARY: LuaModule = LuaModule::new("=cjson", include_str!("library.lua"));
 
-enum Failure {
+enum JsonFailure {
     /// For the script, which may catch it.
     Invalid(String),
     Lua(mlua::Error),
 }
 
-impl From<mlua::Error> for Failure {
+impl From<mlua::Error> for JsonFailure {
     fn from(error: mlua::Error) -> Self {
         Self::Lua(error)
     }
 }
 
-impl From<Stopped> for Failure {
-    fn from(why: Stopped) -> Self {
+impl From<BudgetExceeded> for JsonFailure {
+    fn from(why: BudgetExceeded) -> Self {
         Self::Lua(why.into())
     }
 }
 
 /// Lua's `error`, `next`, `select`, `tonumber` and `type`, as they were before the script could replace them.
-type Basics = (LuaFunction, LuaFunction, LuaFunction, LuaFunction, LuaFunction);
+type LuaBuiltins = (LuaFunction, LuaFunction, LuaFunction, LuaFunction, LuaFunction);
 
 /// A new table `cjson`, with the default settings.
-pub(super) fn load(lua: &Lua, budget: &Arc<Budget>, basics: Basics) -> LuaResult<LuaTable> {
+pub(super) fn load(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuiltins) -> LuaResult<LuaTable> {
     let encode =
         metered(lua, budget, |lua, budget, (value, settings, next): (LuaValue, LuaTable, LuaFunction)| {
             results(lua, encode::encode(lua, budget, value, &settings, &next))
@@ -55,10 +55,10 @@ pub(super) fn load(lua: &Lua, budget: &Arc<Budget>, basics: Basics) -> LuaResult
 }
 
 /// As those of `pcall`.
-fn results(lua: &Lua, outcome: Result<LuaValue, Failure>) -> LuaResult<LuaMultiValue> {
+fn results(lua: &Lua, outcome: Result<LuaValue, JsonFailure>) -> LuaResult<LuaMultiValue> {
     match outcome {
         Ok(value) => (true, value).into_lua_multi(lua),
-        Err(Failure::Invalid(why)) => (false, why).into_lua_multi(lua),
-        Err(Failure::Lua(error)) => Err(error),
+        Err(JsonFailure::Invalid(why)) => (false, why).into_lua_multi(lua),
+        Err(JsonFailure::Lua(error)) => Err(error),
     }
 }

@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raftmap::admin::init_plan::{self, Step as Plan};
+use raftmap::admin::init_plan::{self, InitStep};
 use raftmap::restore::{AcceptLostWrites, look_on};
 use raftmap::storage::model::ModelFs;
 use raftmap::wire::client::{Answer, Ask, Response};
@@ -132,13 +132,13 @@ impl World {
             (self.nodes[*at].config.id, (address(*at).into(), info.ok_or_else(|| "no answer".to_owned())))
         };
         match init_plan::next(&places.iter().map(inspected).collect()) {
-            Ok(Plan::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
-            Ok(Plan::Bootstrap(request)) => {
+            Ok(InitStep::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
+            Ok(InitStep::Bootstrap(request)) => {
                 let late = self.aftermath.time(Duration::from_millis(1), Duration::from_secs(3));
                 self.later(late, Command::Request(Init { places: places.clone(), begun: self.now }, request));
             }
-            Ok(Plan::AwaitCluster(_) | Plan::AwaitNodes(_)) => {}
-            Ok(Plan::AwaitRead(..)) | Err(_) => return,
+            Ok(InitStep::AwaitCluster(_) | InitStep::AwaitNodes(_)) => {}
+            Ok(InitStep::AwaitRead(..)) | Err(_) => return,
         }
         self.later(PAUSE * 3, Command::Inspect { places, killed });
     }
