@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn each_node_must_answer_where_it_advertises() {
+    fn init_requires_each_node_to_respond_at_its_advertised_address() {
         expect(plan("10.0.0.3:1", false, None), "bootstraps");
         expect(plan("other:1", false, Some((3, 3, AwaitsInit))), "bootstraps");
         expect(
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn of_two_different_lists_only_one_bootstraps() {
+    fn of_two_inits_with_different_member_lists_only_the_list_with_the_lowest_id_bootstraps() {
         let beside = |node: u8, state| plan("10.0.0.3:1", true, Some((node.into(), node, state)));
         expect(beside(1, AwaitsInit), "refused: node 1 at other:1 waits for init too");
         expect(beside(4, AwaitsInit), "bootstraps");

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_that_all_answer_and_know_of_no_cluster_are_bootstrapped() {
+    fn init_bootstraps_only_if_all_nodes_respond_and_know_of_no_cluster() {
         let empty = Some((AwaitsInit, None));
         check(&[empty, empty, empty], "Bootstrap(");
         check(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
@@ -136,7 +136,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_exists_is_only_waited_for() {
+    fn init_waits_for_an_existing_cluster_and_does_not_bootstrap_again() {
         let member = Some((HasLog, Some(7)));
         check(&[Some((AwaitsInit, None)), member, None], "AwaitRead(0707");
         check(&[Some((Initializing, Some(7))), member], "AwaitCluster(");

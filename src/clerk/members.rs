@@ -381,7 +381,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn successors_are_the_other_voters_that_respond() {
+    fn leadership_transfer_candidates_are_the_other_voters_that_respond() {
         use MemberRole::{Joining, Learner, Leaving, Voter};
         let others = [
             (Voter, Some(0), 9),
@@ -405,7 +405,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_after_a_step_does_not_say_that_nothing_was_changed() {
+    fn a_membership_change_refused_after_its_first_step_does_not_claim_that_nothing_changed() {
         for (waits_for, is_unchanged) in [
             ("the leadership transfer", false),
             ("a quorum to commit entry 7", false),

@@ -1,5 +1,5 @@
-//! The clerk's machine against scripted servers: what it sends, where, under which number, and how each call
-//! ends.
+//! The client's state machine against scripted servers: its requests, their targets and sequence numbers, and each call's
+//! outcome.
 
 mod batches;
 mod cluster;
@@ -35,7 +35,7 @@ use crate::wire::members::AdminError;
 
 const A: ServerId = ServerId(0);
 const B: ServerId = ServerId(1);
-/// The node of this process, that others know by address 1.
+/// The in-process node, which the other members reach at address 1.
 fn local() -> ServerAddress {
     ServerAddress::Local { alias: Some(address(1).into()) }
 }
@@ -83,7 +83,7 @@ fn done(machine: &mut ClientMachine, at: u64, server: ServerId, id: u64) {
     respond(machine, at, server, id, Ok(written()));
 }
 
-/// The one request sent now, to `server`.
+/// Asserts that the only output is a request to `server`, and returns that request.
 #[track_caller]
 fn sent(machine: &mut ClientMachine, server: ServerId) -> Request {
     let mut outputs = machine.outputs();
@@ -116,18 +116,18 @@ fn ended(machine: &mut ClientMachine, call: CallId) -> CallOutcome {
 }
 
 #[test]
-fn a_write_opens_a_session_and_numbers_follow() {
+fn writes_of_a_session_get_consecutive_sequence_numbers() {
     let mut machine = connected();
     machine.write(ms(10), ms(1_000), put("second"));
     let second = sent(&mut machine, A);
     assert_eq!(number(&second), (7, 2, 2));
     machine.write(ms(11), ms(1_000), put("third"));
-    // The second is unresolved: its reply must be kept.
+    // The second write is unresolved, so its reply must stay cached.
     assert_eq!(number(&sent(&mut machine, A)), (7, 3, 2));
 }
 
 #[test]
-fn a_deadline_before_anything_was_sent_is_definite() {
+fn a_write_that_times_out_before_it_is_sent_fails_definitely() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(100), put("x"));
     machine.outputs();
@@ -138,7 +138,7 @@ fn a_deadline_before_anything_was_sent_is_definite() {
 }
 
 #[test]
-fn a_deadline_after_a_refusal_says_what_was_refused() {
+fn a_write_that_times_out_after_busy_responses_reports_busy() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(100), put("x"));
     let request = sent(&mut machine, A);
@@ -155,16 +155,16 @@ fn a_deadline_after_a_refusal_says_what_was_refused() {
 }
 
 #[test]
-fn a_deadline_after_a_send_is_unknown_and_resumes_under_the_same_number() {
+fn a_sent_write_that_times_out_is_unknown_and_resumes_with_the_same_sequence_number() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(100), put("x"));
     let first = sent(&mut machine, A);
     machine.tick(ms(100));
     assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
-    // Others go on meanwhile, and do not acknowledge it.
+    // Later writes proceed, and do not acknowledge the unknown write.
     machine.write(ms(110), ms(1_000), put("y"));
     assert_eq!(number(&sent(&mut machine, A)), (7, 3, 2));
-    // A late answer is not taken for the one that will be asked for.
+    // A late response does not end a parked call.
     done(&mut machine, 120, A, first.id);
     assert!(machine.outputs().is_empty());
     machine.resume(ms(130), call, ms(500));
@@ -175,7 +175,7 @@ fn a_deadline_after_a_send_is_unknown_and_resumes_under_the_same_number() {
 }
 
 #[test]
-fn a_refusal_after_a_doubtful_attempt_is_not_definite() {
+fn a_write_stays_unknown_if_its_retry_is_refused_while_an_earlier_attempt_is_in_doubt() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(400), put("x"));
     let first = sent(&mut machine, A);
@@ -207,7 +207,7 @@ fn a_write_whose_every_attempt_was_refused_is_not_in_doubt() {
 }
 
 #[test]
-fn no_space_is_told_at_once_where_nothing_is_in_doubt() {
+fn a_no_space_refusal_fails_a_write_at_once_if_no_attempt_is_in_doubt() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(400), put("x"));
     let first = sent(&mut machine, A);
@@ -216,7 +216,7 @@ fn no_space_is_told_at_once_where_nothing_is_in_doubt() {
 }
 
 #[test]
-fn a_full_window_waits_for_the_lowest_number() {
+fn a_write_beyond_the_session_window_waits_until_the_oldest_write_completes() {
     let mut machine = connected();
     let calls: Vec<CallId> = (0..5).map(|_| machine.write(ms(10), ms(1_000), put("x"))).collect();
     let requests: Vec<u64> = machine
@@ -239,7 +239,7 @@ fn a_full_window_waits_for_the_lowest_number() {
 }
 
 #[test]
-fn a_renewal_goes_ahead_of_the_writes_that_wait_for_a_number() {
+fn a_lease_renewal_overtakes_writes_that_wait_for_a_sequence_number() {
     let mut machine = connected();
     machine.write(ms(10), ms(1_000), put("x"));
     let first = sent(&mut machine, A);
@@ -255,9 +255,9 @@ fn a_renewal_goes_ahead_of_the_writes_that_wait_for_a_number() {
     );
 }
 
-/// Each answer lets one of them go on. Were all of them looked at for it, this would take minutes.
+/// Each response unblocks one write. A scan of all waiting writes for each response would take minutes.
 #[test]
-fn an_answer_costs_little_where_many_wait_for_a_number() {
+fn a_response_is_cheap_to_handle_while_many_writes_wait_for_a_sequence_number() {
     let mut machine = connected();
     for _ in 0..60_000 {
         machine.write(ms(10), ms(1_000), put("x"));
@@ -274,9 +274,9 @@ fn an_answer_costs_little_where_many_wait_for_a_number() {
     }
 }
 
-/// Servers of 0.1.0 cannot read it, and say so under no request's id.
+/// Servers of 0.1.0 cannot decode a transaction, and refuse it with request id 0.
 #[test]
-fn a_transaction_that_a_server_does_not_understand_ends_at_once() {
+fn a_transaction_that_an_old_server_cannot_decode_fails_at_once() {
     let mut machine = connected();
     let call = machine.transact(ms(10), ms(1_000), Transaction::new().add("k", 1));
     assert!(matches!(sent(&mut machine, A).body, Ask::Transact(_)));
@@ -286,7 +286,7 @@ fn a_transaction_that_a_server_does_not_understand_ends_at_once() {
 }
 
 #[test]
-fn a_transaction_waits_for_a_cluster_that_is_about_to_know_it() {
+fn a_transaction_is_retried_while_the_cluster_version_is_being_raised() {
     let mut machine = connected();
     let call = machine.transact(ms(10), ms(1_000), Transaction::new().add("k", 1));
     let first = sent(&mut machine, A);
@@ -304,7 +304,7 @@ fn a_transaction_waits_for_a_cluster_that_is_about_to_know_it() {
 }
 
 #[test]
-fn forgetting_a_call_gives_its_number_up() {
+fn dropping_a_write_releases_its_sequence_number() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(1_000), put("x"));
     sent(&mut machine, A);
@@ -314,7 +314,7 @@ fn forgetting_a_call_gives_its_number_up() {
 }
 
 #[test]
-fn calls_under_way_are_bounded() {
+fn a_call_beyond_the_limit_of_calls_in_flight_is_refused() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     for _ in 0..65_536 {
         machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
@@ -344,7 +344,7 @@ fn every_call_ends_by_its_deadline() {
 }
 
 #[test]
-fn a_request_that_found_no_room_is_sent_later_and_casts_no_doubt() {
+fn a_write_that_meets_a_full_send_queue_is_retried_and_is_not_in_doubt() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(100), put("x"));
     let first = sent(&mut machine, A);
@@ -361,7 +361,7 @@ fn a_request_that_found_no_room_is_sent_later_and_casts_no_doubt() {
 }
 
 #[test]
-fn a_request_that_did_not_leave_disturbs_none_that_did() {
+fn a_send_failure_of_an_earlier_attempt_does_not_affect_the_attempt_in_flight() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
     machine.outputs();
@@ -372,13 +372,13 @@ fn a_request_that_did_not_leave_disturbs_none_that_did() {
     let second = sent(&mut machine, B);
     machine.unsent(ms(4), first.id, UnsentReason::NoLink);
     machine.tick(ms(5));
-    assert!(machine.outputs().is_empty(), "it is at B");
+    assert!(machine.outputs().is_empty(), "the attempt at B is still in flight");
     respond(&mut machine, 6, B, second.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
     assert!(matches!(machine.outputs().as_slice(), [Output::Finish(_, CallOutcome::Done(_))]));
 }
 
 #[test]
-fn a_request_that_found_no_connection_casts_no_doubt() {
+fn a_write_that_was_unsent_for_lack_of_a_connection_fails_definitely() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(100), put("x"));
     let first = sent(&mut machine, A);
@@ -393,7 +393,7 @@ fn pairs(index: u64) -> Answer {
 }
 
 #[test]
-fn unresolved_writes_that_fill_the_window_are_named() {
+fn a_write_blocked_by_an_unresolved_write_fails_with_the_unresolved_limit() {
     let mut machine = connected();
     let held = machine.write(ms(10), ms(20), put("x"));
     machine.outputs();
@@ -406,7 +406,7 @@ fn unresolved_writes_that_fill_the_window_are_named() {
         machine.outputs();
     }
     let blocked = machine.write(ms(40), ms(500), put("z"));
-    assert!(machine.outputs().is_empty(), "four numbers from the held one on are drawn");
+    assert!(machine.outputs().is_empty(), "the window from the unresolved write on is full");
     machine.tick(ms(500));
     assert_eq!(ended(&mut machine, blocked), CallOutcome::Full(Limit::Unresolved));
     machine.forget(ms(501), held);
@@ -415,7 +415,7 @@ fn unresolved_writes_that_fill_the_window_are_named() {
 }
 
 #[test]
-fn too_many_writes_at_once_are_no_fault_of_those_that_are_unresolved() {
+fn a_window_full_of_writes_in_flight_reports_the_writes_limit_and_not_the_unresolved_limit() {
     let mut machine = connected();
     let early = machine.write(ms(10), ms(1_000), put("early"));
     let first = sent(&mut machine, A);
@@ -432,16 +432,15 @@ fn too_many_writes_at_once_are_no_fault_of_those_that_are_unresolved() {
     assert_eq!(
         ended(&mut machine, calls[2]),
         CallOutcome::Full(Limit::Writes),
-        "the first one is still under way"
+        "the first write is still in flight"
     );
     done(&mut machine, 201, A, first.id);
     assert_eq!(ended(&mut machine, early), CallOutcome::Done(written()));
 }
 
-/// An application goes on calling while its cluster is down. Were all calls that wait looked at whenever one
-/// ends, this would take minutes.
+/// An application keeps calling while its cluster is down. A scan of all waiting calls at each timeout would take minutes.
 #[test]
-fn a_deadline_costs_little_where_many_wait_for_a_server() {
+fn a_call_timeout_is_cheap_to_handle_while_many_calls_wait_for_a_connection() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     let us = Duration::from_micros;
     let (calls, timeout) = (200_000, 60_000);
@@ -457,10 +456,10 @@ fn a_deadline_costs_little_where_many_wait_for_a_server() {
         machine.tick(us(at));
         for output in machine.outputs() {
             match output {
-                Output::Disconnect(_) => panic!("no server says a cluster id"),
+                Output::Disconnect(_) => panic!("no server reports a cluster id"),
                 Output::Connect(server) => machine.connect_failed(us(at), server, "refused".into()),
                 Output::Finish(..) => ended += 1,
-                Output::Send(..) => panic!("there is nobody"),
+                Output::Send(..) => panic!("no server is connected"),
             }
         }
     }
@@ -468,7 +467,7 @@ fn a_deadline_costs_little_where_many_wait_for_a_server() {
 }
 
 #[test]
-fn deadlines_beyond_all_time_are_deadlines() {
+fn a_write_with_the_maximum_deadline_completes_normally() {
     let mut machine = connected();
     let call = machine.write(ms(10), Duration::MAX, put("x"));
     let request = sent(&mut machine, A);
@@ -476,9 +475,9 @@ fn deadlines_beyond_all_time_are_deadlines() {
     assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
-/// Servers say it in words.
+/// Servers name the limit only in the text of the refusal.
 #[test]
-fn a_key_or_value_outside_its_limit_is_known_without_its_words() {
+fn a_too_large_refusal_reports_which_key_or_value_limit_was_exceeded() {
     let (length, limit) = (9, 8);
     let errors = [
         (LimitError::KeyEmpty, Limit::KeyEmpty),

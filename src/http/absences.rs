@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_member_is_silent_since_it_was_last_connected() {
+    async fn the_status_page_counts_a_members_silence_from_its_last_connection() {
         let mut absences = Absences::default();
         for is_second_connected in [false, true, false, false] {
             absences.observe([(2, is_second_connected), (3, false)]);

@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_head_is_refused_from_the_first_byte_beyond_the_limit() {
+    async fn an_http_request_head_one_byte_over_the_limit_gets_status_431() {
         for (bytes, code) in [(32_768, "200"), (32_769, "431"), (40_000, "431"), (200_000, "431")] {
             let head = format!("{GET}a: {}\r\n\r\n", "b".repeat(bytes - GET.len() - 7));
             for first in [bytes, 10, 30_000] {
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn neither_silence_nor_a_trickle_keeps_a_connection() {
+    async fn an_idle_or_trickling_http_connection_is_closed_after_the_timeout() {
         let trickle = |first: String| [vec![first], vec!["b".into(); 100]].concat();
         let body = format!("{GET}content-length: 1000000\r\n\r\n");
         for parts in [vec![], vec![format!("{GET}\r\n")], trickle(format!("{GET}a: ")), trickle(body)] {
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn further_requests_are_served_at_a_thousand_a_second() {
+    async fn pipelined_http_requests_are_limited_to_a_thousand_a_second() {
         let requests = format!("{GET}\r\n").repeat(500) + GET + "connection: close\r\n\r\n";
         let (codes, took) = exchange(vec![requests]).await;
         assert!(codes.len() == 501 && took >= Duration::from_millis(500), "{} in {took:?}", codes.len());

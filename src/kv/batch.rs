@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_batch_is_refused_if_it_is_empty_cut_or_beyond_a_limit() {
+    fn decoding_rejects_a_write_batch_that_is_empty_truncated_or_over_a_limit() {
         let delete = [2, 1, b'k'];
         assert_eq!(decoded(FIRST, &delete.repeat(BATCH_WRITES_MAX)).unwrap().count(), BATCH_WRITES_MAX);
         assert_eq!(decoded(FIRST, &delete.repeat(BATCH_WRITES_MAX + 1)), None);

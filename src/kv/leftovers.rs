@@ -72,7 +72,7 @@ mod tests {
     use crate::kv::{Limits, Prefixed, Proposal, Request, RequestId, Transact};
 
     #[test]
-    fn a_key_is_leased_while_a_lease_has_last_set_its_ttl() {
+    fn a_key_counts_as_leased_only_if_a_lease_transaction_last_set_its_ttl() {
         let (mut map, owner, ttl) = (StateMachine::new(Limits::default()), Owner::default(), Duration::MAX);
         map.apply(Position::new(1, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })
             .unwrap();
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn the_mark_has_these_bytes() {
+    fn the_lease_mark_of_a_transaction_matches_its_golden_bytes() {
         let bytes = crate::codec::encode(&Transaction::new().of_lease(), 64).unwrap();
         assert_eq!(bytes, b"\x01\x03\x01\0\x01\0\0\0\xfd!desael\xff\0");
     }

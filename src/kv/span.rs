@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn has_these_bytes_and_no_cut_or_other_count_passes() {
+    fn a_span_entry_matches_its_golden_bytes_and_is_rejected_if_truncated_or_miscounted() {
         let writes = [
             write(1, 2, CommandVerb::Put),
             write(1, 3, CommandVerb::Delete),
@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn a_transaction_has_these_bytes_and_shares_a_run_with_commands() {
+    fn a_span_entry_with_a_transaction_and_a_command_matches_its_golden_bytes() {
         // One condition: "k" exists. One step: add -1 to "n", without a TTL.
         let transaction = b"\x04\x01\x01\x01k\x01\x03\x01n\x01\0";
         let operation = Operation::read(&mut Reader(transaction)).unwrap();
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_run_ends_at_a_gap_at_another_acknowledgement_at_the_last_number_and_when_it_is_full() {
+    fn a_span_entry_round_trips_writes_with_sequence_gaps_changed_acks_and_overlong_runs() {
         let sequences = [1, 2, 4, 4, u64::MAX - 1, u64::MAX, 0].into_iter().chain(10..310);
         let mut writes: Vec<_> = sequences.map(|sequence| write(1, sequence, CommandVerb::Append)).collect();
         writes[1].id.acked_below = 2;

@@ -269,14 +269,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_reduce_command_prints_is_a_sign_of_life() {
+    fn output_of_a_reduce_command_counts_as_progress() {
         let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
         reduce_nothing("echo 1 2 3 4 5", dir.path(), &control).unwrap();
         assert!(control.moved() >= 10, "{}", control.moved());
     }
 
     #[test]
-    fn a_leftover_process_that_holds_the_input_is_not_waited_for() {
+    fn a_task_does_not_wait_for_a_background_process_that_holds_its_stdin() {
         let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
@@ -295,14 +295,14 @@ mod tests {
     }
 
     #[test]
-    fn what_a_command_leaves_running_is_not_waited_for() {
+    fn a_task_does_not_wait_for_a_background_process_that_holds_its_stderr() {
         let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("{{ {daemon}; }} > /dev/null & echo its last words >&2; exit 3");
         let Err(AttemptFailure::Program(stderr_output)) = reduce_nothing(&command, dir.path(), &control)
         else {
-            panic!("it fails")
+            panic!("the command must fail")
         };
         std::fs::write(dir.path().join("go"), "").unwrap();
         assert!(stderr_output.starts_with("its last words\n"), "{stderr_output}");

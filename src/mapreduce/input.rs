@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_cut_at_line_ends() {
+    fn input_files_are_split_at_line_ends() {
         check("a\nbb\nccc\n", 100, &["a\nbb\nccc\n"]);
         check("a\nbb\nccc\n", 2, &["a\n", "bb\n", "ccc\n"]);
         check("a\nbb\nccc\n", 3, &["a\nbb\n", "ccc\n"]);
@@ -154,14 +154,14 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_plain_text_is_one_part() {
+    fn a_binary_input_file_is_not_split() {
         for content in ["a\0\n\0b\0\n\0", "\x1f\x08\0\nmore\nof it"] {
             check(content, 2, &[content]);
         }
     }
 
     #[test]
-    fn only_a_file_that_stays_whole_has_a_third_field() {
+    fn only_an_unsplit_input_file_has_a_third_field_in_its_json() {
         let files = [InputFile("a".into(), 7, false), InputFile("b".into(), 8, true)];
         let json = r#"[["a",7],["b",8,true]]"#;
         assert_eq!(serde_json::to_string(&files).unwrap(), json);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_has_changed_is_refused() {
+    fn an_input_file_whose_size_changed_since_the_job_began_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), "one").unwrap();
         let files = look(dir.path(), &["file".into()], 9).unwrap();

@@ -203,7 +203,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_decided_and_not_renamed_is_found_and_renamed_by_anybody() {
+    fn committed_map_output_is_readable_before_its_rename_and_the_rename_is_idempotent() {
         let dir = tempfile::tempdir().unwrap();
         let paths = place(dir.path());
         let map = TaskId { kind: TaskKind::Map, number: 3 };
@@ -225,11 +225,11 @@ mod tests {
     }
 
     #[test]
-    fn results_go_where_nothing_is() {
+    fn an_output_folder_is_usable_only_if_empty_apart_from_the_jobs_own_leftovers() {
         let dir = tempfile::tempdir().unwrap();
         assert_eq!(in_the_way(&dir.path().join("new"), "job").unwrap(), None);
         let paths = place(dir.path());
-        assert_eq!(in_the_way(&paths.out, "job").unwrap(), None, "what is left of itself");
+        assert_eq!(in_the_way(&paths.out, "job").unwrap(), None, "the job's own leftovers");
         assert_eq!(in_the_way(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
         fs::write(paths.result(0), "").unwrap();
         assert_eq!(in_the_way(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));

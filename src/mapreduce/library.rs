@@ -105,7 +105,7 @@ mod tests {
     use super::super::sorted::{SortedListReader, SortedListWriter};
     use super::*;
 
-    /// Is told to stop while it reduces.
+    /// Stops its own attempt while it reduces the first key.
     struct SelfStoppingProgram(Arc<AttemptControl>);
 
     impl MapReduce for SelfStoppingProgram {
@@ -113,14 +113,14 @@ mod tests {
 
         fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8> {
             assert_eq!((key, values.count()), (&b"a"[..], 1_000), "no other key comes");
-            assert!(self.0.moved() >= 1_000, "values are signs of life");
+            assert!(self.0.moved() >= 1_000, "values count as progress");
             self.0.stop();
             Vec::new()
         }
     }
 
     #[test]
-    fn a_program_is_heard_and_stopped_between_keys() {
+    fn a_rust_reduce_program_reports_progress_and_can_be_stopped_between_keys() {
         let (dir, control) = (tempfile::tempdir().unwrap(), Arc::new(AttemptControl::default()));
         let path = dir.path().join("sorted");
         let mut writer = SortedListWriter::create(&path).unwrap();

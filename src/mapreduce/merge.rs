@@ -126,7 +126,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_come_out_as_one_however_few_may_be_open() {
+    fn sorted_lists_merge_correctly_for_any_limit_on_open_files() {
         let dir = tempfile::tempdir().unwrap();
         let mut expected = Vec::new();
         for list in 0_u8..20 {

@@ -236,9 +236,9 @@ mod tests {
     use super::*;
     use crate::{Node, NodeConfig, free_addresses};
 
-    /// Whoever ends a job takes its files and keys away.
+    /// The worker that finishes a job deletes its files and keys.
     #[tokio::test]
-    async fn who_is_late_finds_the_job_done() {
+    async fn a_worker_that_starts_after_the_job_finished_reports_the_job_as_done() {
         let dir = tempfile::tempdir().unwrap();
         let address = free_addresses(1).unwrap()[&1];
         let node = Node::start(NodeConfig::new(1, dir.path().join("node"), address)).await.unwrap();

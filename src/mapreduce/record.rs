@@ -259,9 +259,9 @@ mod tests {
         assert_eq!(&serde_json::from_str::<Task>(json).unwrap(), task, "{json}");
     }
 
-    /// Jobs of this version are read by later ones.
+    /// Later releases must read these records.
     #[test]
-    fn tasks_are_written_like_this() {
+    fn task_records_match_their_golden_json() {
         let task = Task::default().taken("here");
         check(&task, r#"{"state":"running","by":"here","beat":0,"given":1}"#);
         check(
@@ -278,7 +278,7 @@ mod tests {
     }
 
     #[test]
-    fn a_job_is_written_like_this() {
+    fn a_job_record_matches_its_golden_json() {
         let parameters = JobParameters {
             map: Some("cat".into()),
             reduce: Some("uniq -c".into()),
@@ -307,17 +307,17 @@ mod tests {
     }
 
     #[test]
-    fn failures_count_in_their_round() {
+    fn task_failures_count_only_until_the_job_is_resumed() {
         let twice =
             Task::default().taken("a").failed("a", 0, "1".into()).taken("b").failed("b", 0, "2".into());
         assert_eq!((twice.failures(0), twice.failures(1)), (2, 0));
         assert_eq!(twice.failed("b", 1, "3".into()).failures(1), 1);
         let taken_over = twice.taken("c").failed("b", 0, "late".into());
-        assert!(taken_over.is_with("c"), "whose attempt fails late takes it from nobody");
+        assert!(taken_over.is_with("c"), "a late failure leaves the task with its new worker");
     }
 
     #[test]
-    fn names_fill_pages() {
+    fn a_long_list_of_input_files_is_split_into_pages_within_the_size_limit() {
         let files: Vec<_> =
             (0..5_000).map(|number| InputFile(format!("file-{number}"), number, false)).collect();
         let pages = pages(&files);

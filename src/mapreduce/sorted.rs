@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn pairs_come_back_and_equal_ones_with_their_number() {
+    fn a_sorted_file_round_trips_pairs_and_stores_duplicates_with_a_count() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sorted");
         let long = "v".repeat(300_000);
@@ -234,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_noticed_wherever_it_is() {
+    fn truncation_or_corruption_at_any_byte_of_a_sorted_file_is_detected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("sorted");
         write(&path, &[&[("a", "1"), ("b", "22"), ("b", "22"), ("c", "333")]]);

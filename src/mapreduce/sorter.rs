@@ -307,10 +307,9 @@ mod tests {
         check(&pairs(200_000, 1 << 30), 1 << 23, true);
     }
 
-    /// A key is in order before what it begins, whatever bytes follow, and a line without a tab before one
-    /// with an empty value.
+    /// A key sorts before every longer key that it prefixes, and a line without a tab before a line with an empty value.
     #[test]
-    fn keys_are_in_the_order_of_their_bytes() {
+    fn map_output_is_sorted_bytewise_by_key() {
         let lines = [
             "a",
             "a\t",
@@ -333,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn the_reducer_is_the_course_s() {
+    fn a_key_goes_to_the_reducer_given_by_its_fnv1a_hash() {
         // FNV-1a of "a" is 0xe40c292c.
         assert_eq!(reducer_of(b"a", 1_000), (0xe40c_292c_u32 & 0x7fff_ffff) % 1_000);
     }

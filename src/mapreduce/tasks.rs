@@ -168,7 +168,7 @@ mod tests {
         Duration::from_secs(seconds)
     }
 
-    /// Looks every second from `from` to `to`, and sees nothing new.
+    /// Polls every second from `from` to `to`, without seeing a change.
     fn watch(tasks: &mut TaskTable, from: u64, to: u64) {
         for now in from..=to {
             tasks.look(seconds(now), TASK_TIMEOUT);
@@ -180,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_is_taken_in_order_and_done_is_final() {
+    fn waiting_tasks_are_claimed_in_order_and_a_done_task_stays_done() {
         let mut tasks = TaskTable::new(3);
         assert_eq!(next(&tasks), Some(0));
         let taken = Task::default().taken("a");
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn a_silent_worker_loses_its_task_and_one_that_asks_keeps_it() {
+    fn a_worker_keeps_its_task_while_it_sends_heartbeats_and_loses_it_after_the_timeout() {
         let mut tasks = TaskTable::new(1);
         let taken = Task::default().taken("a");
         watch(&mut tasks, 0, 3);
@@ -212,10 +212,9 @@ mod tests {
         assert_eq!(next(&tasks), Some(0));
     }
 
-    /// The map was away, or this process was stopped: the others could not ask for more time, or it could not
-    /// hear them.
+    /// The map was unreachable, or this process was paused, so heartbeats could not be sent or seen.
     #[test]
-    fn who_has_not_looked_is_patient_anew() {
+    fn time_without_polls_does_not_count_toward_another_workers_task_timeout() {
         let mut tasks = TaskTable::new(1);
         watch(&mut tasks, 0, 1);
         tasks.learn(0, 5, Task::default().taken("a"));
@@ -225,9 +224,9 @@ mod tests {
         assert_eq!(next(&tasks), Some(0));
     }
 
-    /// On a machine so busy that no look is quick, the dead are found out all the same.
+    /// On a machine so busy that every poll is slow, a dead worker is still detected.
     #[test]
-    fn slow_looks_find_the_silent() {
+    fn a_dead_workers_task_times_out_even_if_polls_are_slow() {
         let mut tasks = TaskTable::new(1);
         tasks.learn(0, 5, Task::default().taken("a"));
         for now in [8, 16, 24] {
@@ -239,7 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn what_failed_here_is_left_to_others_for_a_while() {
+    fn a_task_that_failed_on_this_worker_is_left_to_other_workers_for_a_while() {
         let mut tasks = TaskTable::new(2);
         let next = |tasks: &TaskTable| {
             let failed_here = |task: &Task| task.failed_by == "a";
@@ -255,7 +254,7 @@ mod tests {
     }
 
     #[test]
-    fn the_dead_are_not_waited_for() {
+    fn tasks_of_workers_known_to_be_dead_are_claimable_without_a_timeout() {
         let mut tasks = TaskTable::new(1);
         tasks.learn(0, 5, Task::default().taken("a"));
         tasks.free_all();

@@ -81,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn items_with_any_common_key_share_a_queue_and_finished_ones_leave_no_key() {
+    fn items_with_a_common_key_share_a_queue_and_finished_items_release_their_keys() {
         let mut queues = Queues::default();
         let id = queues.push(1, vec!["a".into(), "total".into()]).unwrap();
         assert_eq!(queues.take(id), Some(vec![1]));

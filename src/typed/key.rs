@@ -153,7 +153,7 @@ mod tests {
 
     /// All keys of short parts out of the bytes that escapes are made of.
     #[test]
-    fn bytes_keep_the_order_of_keys_and_give_them_back() {
+    fn typed_key_encoding_preserves_order_and_round_trips() {
         let letters = [0, 1, 0xFF];
         let longer = letters.into_iter().flat_map(|one| letters.map(|other| vec![one, other]));
         let words: Vec<Vec<u8>> = longer.chain(letters.map(|one| vec![one])).chain([vec![]]).collect();

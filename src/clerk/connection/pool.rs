@@ -311,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn each_clerk_hears_its_own_answers_and_all_hear_the_end() {
+    fn a_shared_connection_routes_responses_by_slot_and_reports_its_close_to_all_clients() {
         let slots = Arc::new(Mutex::new(SlotTable::default()));
         let heard = [(); 3].map(|()| Arc::new(RecordingListener::default()));
         let join = |one: &Arc<RecordingListener>| {
@@ -323,18 +323,18 @@ mod tests {
         replies.reply(response(1, 5));
         replies.reply(response(0, 5));
         lock(&slots).listeners.remove(&0);
-        // Its place is never another's: this answer comes too late for anybody.
+        // Slot 0 is never reused, so its late response reaches no client.
         assert_eq!(join(&heard[2]), Some(2));
         replies.reply(response(0, 6));
         replies.reply(Bytes::from_static(b"\xff"));
         replies.closed("done".into());
-        assert_eq!(join(&heard[0]), None, "nobody would tell of its end");
+        assert_eq!(join(&heard[0]), None, "a closed connection assigns no slot");
         let events = heard.map(|one| lock(&one.0).join(" "));
         assert_eq!(events, ["5", "5 noise end", "noise end"]);
     }
 
     #[test]
-    fn a_line_has_room_for_a_few_and_is_given_up_at_last() {
+    fn a_shared_connection_assigns_no_slot_when_full_or_out_of_slot_numbers() {
         let mut slots = SlotTable::default();
         let listener: Arc<dyn ConnectionListener> = Arc::new(RecordingListener::default());
         let taken = (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.add(&listener)).collect::<Vec<_>>();

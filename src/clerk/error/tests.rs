@@ -1,4 +1,4 @@
-//! What a call can end with; and how all errors of the workspace are put into words.
+//! The errors of client calls, and the messages of all errors in the workspace.
 
 use std::error::Error as AnyError;
 use std::io;
@@ -13,7 +13,7 @@ use crate::clerk::pending::UnknownCause;
 use crate::node::StartError;
 
 #[test]
-fn a_limit_is_known_without_its_words() {
+fn a_busy_error_reports_the_limit_that_caused_it() {
     for (limit, _) in BUSY_MESSAGES {
         assert_eq!(Error::busy(limit).limit(), Some(limit));
     }
@@ -22,7 +22,7 @@ fn a_limit_is_known_without_its_words() {
 
 /// The texts are those of the released servers, and the prefixes those that released clients look for.
 #[test]
-fn the_prefixes_of_refusals_are_golden() {
+fn limit_error_messages_keep_the_prefixes_that_released_clients_parse() {
     let (length, limit) = (9, 8);
     for (error, released, expected) in [
         (LimitError::KeyEmpty, "key is empty", Limit::KeyEmpty),
@@ -36,7 +36,7 @@ fn the_prefixes_of_refusals_are_golden() {
 }
 
 #[tokio::test]
-async fn the_messages_are_as_in_their_snapshot() {
+async fn error_messages_match_their_golden_file() {
     let (deadline, server, why) = (Duration::from_secs(5), ([10, 0, 0, 1], 7001).into(), || "WHY".to_owned());
     let calls = [
         Error::SessionExpired,
@@ -85,7 +85,7 @@ async fn the_messages_are_as_in_their_snapshot() {
         .assert_eq(&messages.map(|line| line + "\n").collect::<String>());
 }
 
-/// One of each that has a cause.
+/// An example of each error that has a source.
 async fn caused() -> Vec<Box<dyn AnyError>> {
     let refused = || io::Error::other("the disk is on fire");
     let (op, path) = ("sync", || PathBuf::from("d"));
@@ -126,7 +126,7 @@ fn holds_its_cause(error: &dyn AnyError) -> bool {
 }
 
 #[tokio::test]
-async fn no_message_holds_its_cause() {
+async fn no_error_message_repeats_the_message_of_its_source() {
     for error in caused().await {
         assert!(!holds_its_cause(&*error), "{error}");
         assert_eq!(chain(&*error), format!("{error}: {}", error.source().unwrap()));
@@ -135,12 +135,12 @@ async fn no_message_holds_its_cause() {
     #[derive(Debug, thiserror::Error)]
     #[error("planted: {0}")]
     struct Planted(#[source] io::Error);
-    assert!(holds_its_cause(&Planted(io::Error::other("said twice"))));
+    assert!(holds_its_cause(&Planted(io::Error::other("repeated"))));
 }
 
-/// The refusals are all that a sole node gives to its own client.
+/// These are all the refusals that a private map's node sends to its client.
 #[test]
-fn the_errors_of_a_private_map_speak_of_no_cluster_and_no_command() {
+fn error_messages_of_a_private_map_mention_no_cluster_and_no_cli_command() {
     let deadline = Duration::from_secs(1);
     let refusals = [Refusal::NoSpace, Refusal::QuotaExceeded { used: 2, quota: 1 }, Refusal::Stopping];
     let own = [
@@ -170,7 +170,7 @@ fn the_errors_of_a_private_map_speak_of_no_cluster_and_no_command() {
 }
 
 #[test]
-fn a_deadline_is_told_as_it_was_given() {
+fn a_timeout_message_rounds_the_deadline_up_to_whole_milliseconds() {
     let message = Error::NoAnswer { deadline: Duration::from_nanos(4_999_999_730) }.to_string();
     assert!(message.contains("within 5s:"), "{message}");
 }

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_agrees_with_a_btree_and_stays_small() {
+    fn an_id_map_matches_a_btree_map_and_keeps_few_empty_slots() {
         for seed in 0..20 {
             let (mut random, mut ours, mut model) = (SplitMix64(seed), IdMap::default(), BTreeMap::new());
             for next in 0..5_000_u64 {

@@ -22,7 +22,7 @@ struct ClientPair {
     calls: Vec<CallId>,
     unanswered: Vec<(ServerId, Request)>,
     connecting: Vec<ServerId>,
-    /// The kinds of the calls that begin right before the next input, which so meets an open batch.
+    /// The kinds of the calls that start right before the next input, so that the input meets an open batch.
     burst: Vec<usize>,
     /// Changes when the cluster is restored.
     era: u8,
@@ -34,7 +34,7 @@ struct ClientPair {
 
 /// The last of three servers knows no batches.
 const SERVER_WITHOUT_BATCHES: ServerId = ServerId(2);
-/// The one before it knows only batches of commands.
+/// The second server supports only batches of commands.
 const SERVER_OF_0_3: ServerId = ServerId(1);
 
 /// Begins a call. The first kinds cannot join a batch.
@@ -75,7 +75,7 @@ impl ClientPair {
         self.random.draw() as usize % end.max(1)
     }
 
-    /// Gives both the input, and compares their outputs.
+    /// Gives the input to both machines, and compares their outputs.
     fn each(&mut self, input: impl Fn(&mut ClientMachine, Duration)) {
         let (burst, now) = (std::mem::take(&mut self.burst), self.now);
         let [first, second] = self.machines.each_mut().map(|machine| {
@@ -118,7 +118,7 @@ impl ClientPair {
         }
     }
 
-    /// Answers the oldest request or any other, and where it can, the following ones too.
+    /// Responds to the oldest request or a random one, and to the following requests if one response can cover them.
     fn answer(&mut self) {
         let at = if self.below(8) == 0 { self.below(self.unanswered.len()) } else { 0 };
         let Some((server, first)) = self.unanswered.get(at).cloned() else { return };
@@ -201,7 +201,7 @@ impl ClientPair {
 }
 
 #[test]
-fn batches_change_no_request_no_outcome_and_no_timer() {
+fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_without_batching() {
     let batched = (0..300).map(|seed| {
         let mut twins = ClientPair::new(seed);
         (0..150).for_each(|_| twins.step());
@@ -212,7 +212,7 @@ fn batches_change_no_request_no_outcome_and_no_timer() {
 }
 
 #[test]
-fn a_write_without_concurrent_ones_leaves_at_once() {
+fn a_lone_write_is_sent_at_once_without_batching() {
     let mut machine = connected();
     machine.identify(ms(5), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true });
     machine.use_batches(true);
@@ -295,7 +295,7 @@ fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
 
 /// The client's runtime is never driven, and the node's runtime ends.
 #[test]
-fn a_batch_for_the_own_node_needs_only_one_of_the_two_runtimes() {
+fn a_batch_for_the_local_node_is_flushed_if_either_the_client_or_the_node_runtime_runs() {
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::default());
     let (clerk, mut sizes) = idle.block_on(async { recorded(&gate) });

@@ -38,7 +38,7 @@ fn read(machine: &mut ClientMachine, at: u64, reads: Reads) -> CallId {
 }
 
 #[test]
-fn a_client_stays_while_any_server_of_its_cluster_may_answer() {
+fn a_client_refuses_another_cluster_while_any_server_of_its_own_may_respond() {
     let mut machine = with_cluster_1();
     machine.connect_failed(ms(9), C, "silent".into());
     assert!(!accepts(&mut machine, 10, B, of(2, 0)), "A is connected");
@@ -50,7 +50,7 @@ fn a_client_stays_while_any_server_of_its_cluster_may_answer() {
         A,
         ConnectFailure { why: "full".into(), cause: ConnectFailureKind::Refusal },
     );
-    assert!(!accepts(&mut machine, 310, B, of(2, 0)), "A refuses, and so it answers");
+    assert!(!accepts(&mut machine, 310, B, of(2, 0)), "A refused the connection, so A is alive");
     machine.connect_failed(ms(6_000), A, "silent".into());
     assert!(!accepts(&mut machine, 6_010, B, of(2, 0)), "C was tried too long ago");
     assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(id(1)), 0));
@@ -61,7 +61,7 @@ fn a_client_stays_while_any_server_of_its_cluster_may_answer() {
 }
 
 #[test]
-fn a_released_server_counts_as_ours_until_it_follows_another_cluster() {
+fn a_server_too_old_to_report_a_cluster_id_is_trusted_until_it_redirects_to_another_cluster() {
     let mut machine = with_cluster_1();
     machine.link_down(ms(5), A);
     machine.connect_failed(ms(6), A, "silent".into());
@@ -74,7 +74,7 @@ fn a_released_server_counts_as_ours_until_it_follows_another_cluster() {
 }
 
 #[test]
-fn a_later_era_wins_at_once_and_an_earlier_one_never() {
+fn a_client_switches_to_a_later_restore_epoch_at_once_and_never_to_an_earlier_epoch() {
     let mut machine = with_cluster_1();
     machine.identify(ms(10), B, of(2, 1));
     assert_eq!(machine.outputs(), [Output::Disconnect(A)]);
@@ -86,7 +86,7 @@ fn a_later_era_wins_at_once_and_an_earlier_one_never() {
 }
 
 #[test]
-fn an_era_that_came_with_the_members_counts_as_met() {
+fn a_restore_epoch_from_a_member_list_makes_the_client_refuse_earlier_epochs() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.identify(ms(0), A, SERVER_OF_0_2);
     let call = machine.ask(ms(0), ms(1_000), Ask::Members);
@@ -98,7 +98,7 @@ fn an_era_that_came_with_the_members_counts_as_met() {
 }
 
 #[test]
-fn calls_sent_to_the_old_cluster_fail_once_and_new_ones_go_on() {
+fn a_cluster_change_fails_the_calls_in_flight_and_new_writes_open_a_new_session() {
     let mut machine = with_cluster_1();
     let parked = machine.write(ms(5), ms(6), put("parked"));
     machine.tick(ms(6));
@@ -117,7 +117,7 @@ fn calls_sent_to_the_old_cluster_fail_once_and_new_ones_go_on() {
 }
 
 #[test]
-fn an_unsent_call_goes_on_unless_it_depends_on_the_old_cluster() {
+fn an_unsent_call_survives_a_cluster_change_unless_it_depends_on_the_old_cluster() {
     let mut machine = with_cluster_1();
     machine.link_down(ms(5), A);
     let plain = machine.write(ms(6), ms(1_000), put("plain"));
@@ -135,7 +135,7 @@ fn an_unsent_call_goes_on_unless_it_depends_on_the_old_cluster() {
 }
 
 #[test]
-fn a_server_without_an_id_gets_confirmed_reads_and_is_judged_when_it_has_one() {
+fn a_server_without_a_cluster_id_gets_only_linearizable_reads_and_is_refused_on_a_foreign_id() {
     let mut machine = with_cluster_1();
     machine.link_down(ms(5), A);
     assert!(accepts(&mut machine, 6, B, EMPTY_SERVER));
@@ -148,7 +148,7 @@ fn a_server_without_an_id_gets_confirmed_reads_and_is_judged_when_it_has_one() {
 }
 
 #[test]
-fn the_first_id_is_no_change() {
+fn learning_the_first_cluster_id_is_not_a_cluster_change() {
     let mut machine = connected();
     assert!(accepts(&mut machine, 5, A, EMPTY_SERVER) && accepts(&mut machine, 6, A, of(1, 0)));
     assert_eq!((machine.cluster_id(), machine.cluster_changes()), (Some(id(1)), 0));
@@ -156,7 +156,7 @@ fn the_first_id_is_no_change() {
 }
 
 #[test]
-fn a_pinned_client_sends_nothing_before_it_has_seen_its_id() {
+fn a_pinned_client_sends_no_request_until_a_server_reports_the_pinned_cluster_id() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     machine.pin(id(1));
     let call = machine.write(ms(0), ms(5_000), put("x"));
@@ -166,13 +166,13 @@ fn a_pinned_client_sends_nothing_before_it_has_seen_its_id() {
         assert_eq!(machine.outputs(), [Output::Disconnect(A)]);
     }
     machine.identify(ms(2), A, of(2, 1));
-    let CallOutcome::Unreached(why) = ended(&mut machine, call) else { panic!("not at once") };
+    let CallOutcome::Unreached(why) = ended(&mut machine, call) else { panic!("the call must fail at once") };
     assert!(why.contains(&id(1).to_string()) && why.contains(&id(2).to_string()), "{why}");
     assert!(accepts(&mut machine, 200, A, of(1, 0)));
 }
 
 #[test]
-fn a_nodes_own_client_reaches_anybody_while_its_node_is_empty_and_then_only_its_cluster() {
+fn an_embedded_client_accepts_any_cluster_while_its_node_is_empty_and_then_only_that_of_its_node() {
     let mut machine = ClientMachine::new(vec![local(), remote(2), remote(3)], 4);
     machine.identify(ms(0), A, ServerInfo { era: None, ..EMPTY_SERVER });
     assert!(accepts(&mut machine, 1, B, of(1, 0)) && accepts(&mut machine, 2, C, of(2, 0)));
@@ -183,7 +183,7 @@ fn a_nodes_own_client_reaches_anybody_while_its_node_is_empty_and_then_only_its_
 }
 
 #[test]
-fn an_old_server_that_follows_another_cluster_still_gets_no_new_request() {
+fn an_old_server_that_redirects_to_another_cluster_gets_no_request_of_a_newer_protocol() {
     let mut machine = connected();
     machine.use_batches(true);
     machine.identify(ms(4), A, SERVER_OF_0_2);

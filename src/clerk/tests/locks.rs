@@ -87,7 +87,7 @@ async fn a_free_lock_and_its_release_take_one_request_each() {
 }
 
 #[tokio::test]
-async fn a_lock_that_is_taken_is_queued_for_after_one_attempt() {
+async fn acquiring_a_held_lock_joins_its_wait_queue_after_one_failed_attempt() {
     let (clerk, seen) = counted();
     let lease = clerk.lease(DAY).await.unwrap();
     seen.take();
@@ -97,7 +97,7 @@ async fn a_lock_that_is_taken_is_queued_for_after_one_attempt() {
 }
 
 #[tokio::test]
-async fn a_client_asks_for_the_limits_once() {
+async fn a_client_requests_the_cluster_limits_once_for_all_its_leases() {
     let (clerk, seen) = counted();
     clerk.lease(DAY).await.unwrap();
     assert_eq!(seen.take(), "open empty index limits");

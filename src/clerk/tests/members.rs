@@ -1,4 +1,4 @@
-//! A clerk whose cluster moves under it.
+//! A client whose cluster changes its members.
 
 use super::*;
 use crate::clerk::{Clerk, ConnectOptions, Connector, LinkEvents, MemberError};
@@ -7,7 +7,7 @@ use crate::wire::members::{MemberRole, MemberStatus, Members};
 const C: ServerId = ServerId(2);
 const D: ServerId = ServerId(3);
 
-/// The members at these ports, as of a place in the log.
+/// A member list with these ports, as of log index `index`.
 fn members(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
     let member = |port: &u16| MemberStatus {
         id: u64::from(*port),
@@ -18,7 +18,7 @@ fn members(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
     Ok(Answer::Members(Box::new(Members { index, members, ..Members::default() })))
 }
 
-/// A machine that keeps up, connected to A at its start.
+/// A client that refreshes its server list, connected to A at time 0.
 fn keeping_up(servers: Vec<ServerAddress>) -> ClientMachine {
     let mut machine = ClientMachine::new(servers, 4);
     machine.keep_up();
@@ -27,7 +27,7 @@ fn keeping_up(servers: Vec<ServerAddress>) -> ClientMachine {
     machine
 }
 
-/// It asks who the members are, and is told.
+/// Expects the client's request for the member list, and responds with `answer`.
 #[track_caller]
 fn learn(machine: &mut ClientMachine, at: u64, from: ServerId, answer: Result<Answer, Refusal>) {
     machine.tick(ms(at));
@@ -38,7 +38,7 @@ fn learn(machine: &mut ClientMachine, at: u64, from: ServerId, answer: Result<An
 }
 
 #[test]
-fn a_clerk_finds_its_cluster_when_all_its_servers_are_gone() {
+fn a_client_connects_to_discovered_members_when_its_initial_servers_are_gone() {
     let mut machine = keeping_up(vec![remote(1)]);
     assert_eq!(machine.wake_at(), Some(ms(1_000)), "a little after it connected");
     learn(&mut machine, 1_000, A, members(7, &[2, 3]));
@@ -50,7 +50,7 @@ fn a_clerk_finds_its_cluster_when_all_its_servers_are_gone() {
 }
 
 #[test]
-fn who_has_left_is_forgotten_and_whom_it_was_made_with_is_not() {
+fn a_client_drops_removed_members_from_its_server_list_but_keeps_its_initial_servers() {
     let mut machine = keeping_up(vec![remote(1)]);
     learn(&mut machine, 1_000, A, members(7, &[1, 2, 3]));
     learn(&mut machine, 6_000, A, members(8, &[3, 4]));
@@ -59,13 +59,13 @@ fn who_has_left_is_forgotten_and_whom_it_was_made_with_is_not() {
         [A, B, C].map(|server| at(&machine, server)),
         [1, 4, 3].map(|port| Some(address(port).into()))
     );
-    // An older list, from somebody who is behind.
+    // An older list, from a lagging server.
     learn(&mut machine, 11_000, A, members(7, &[5]));
     assert_eq!(at(&machine, D), None);
 }
 
 #[test]
-fn a_server_that_does_not_know_the_question_stays_in_use() {
+fn a_server_that_cannot_decode_the_member_list_request_stays_in_use() {
     let mut machine = keeping_up(vec![remote(1), remote(2)]);
     machine.tick(ms(1_000));
     assert_eq!(sent(&mut machine, A).body, Ask::Members);
@@ -79,7 +79,7 @@ fn a_server_that_does_not_know_the_question_stays_in_use() {
 }
 
 #[test]
-fn a_member_on_its_way_out_is_not_learned() {
+fn a_leaving_member_is_not_added_to_the_server_list() {
     let mut machine = keeping_up(vec![remote(1)]);
     let leaving = MemberStatus {
         id: 2,
@@ -93,7 +93,7 @@ fn a_member_on_its_way_out_is_not_learned() {
 }
 
 #[test]
-fn whoever_asks_an_older_server_about_members_hears_so_at_once() {
+fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
     let mut machine = keeping_up(vec![remote(1)]);
     machine.ask(ms(1), ms(900), Ask::Members);
     sent(&mut machine, A);
@@ -104,7 +104,7 @@ fn whoever_asks_an_older_server_about_members_hears_so_at_once() {
     ));
 }
 
-/// A node of this process that grants each wish, and has lost its majority by the next question.
+/// An in-process node that grants every admin request, and has no leader for any other request.
 struct GrantsThenLosesQuorum(LinkEvents);
 
 impl LocalServer for GrantsThenLosesQuorum {
@@ -119,7 +119,7 @@ impl LocalServer for GrantsThenLosesQuorum {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_removal_that_was_granted_is_never_said_to_be_not_done() {
+async fn a_granted_member_removal_is_reported_as_unfinished_if_the_next_member_list_fails() {
     let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
     let clerk = Clerk::new(vec![local()], Connector::new(endpoint)).with_deadline(ms(200));
     clerk.attach(|events| Arc::new(GrantsThenLosesQuorum(events)));

@@ -14,7 +14,7 @@ fn unopened() -> ClientMachine {
     machine
 }
 
-/// It has opened session 7, and written once.
+/// A client that has opened session 7 and completed one write.
 fn private() -> ClientMachine {
     let mut machine = unopened();
     machine.write(ms(0), NEVER, put("first"));
@@ -28,7 +28,7 @@ fn private() -> ClientMachine {
 }
 
 #[test]
-fn calls_without_a_deadline_have_no_timer_and_are_sent_once() {
+fn private_map_calls_without_a_deadline_have_no_timer_and_are_sent_once() {
     let mut machine = private();
     machine.read(ms(10), NEVER, Query::Len, Reads::Newest);
     (0..70_000).for_each(|_| _ = machine.write(ms(10), NEVER, put("x")));
@@ -44,7 +44,7 @@ fn calls_without_a_deadline_have_no_timer_and_are_sent_once() {
 }
 
 #[test]
-fn a_deadline_is_kept_also_in_a_batch_of_writes_without_one() {
+fn a_write_with_a_deadline_times_out_in_a_batch_of_writes_without_deadlines() {
     let mut machine = private();
     (0..2).for_each(|_| _ = machine.write(ms(10), NEVER, put("x")));
     let call = machine.write(ms(10), ms(2_000), put("x"));
@@ -60,7 +60,7 @@ fn a_deadline_is_kept_also_in_a_batch_of_writes_without_one() {
 }
 
 #[test]
-fn a_write_that_has_ended_as_unknown_frees_the_window_with_its_response() {
+fn a_late_response_to_a_timed_out_write_frees_the_session_window_of_a_private_map() {
     for response in [Ok(written()), Err(Refusal::Busy)] {
         let mut machine = private();
         let call = machine.write(ms(10), ms(20), put("x"));
@@ -83,7 +83,7 @@ fn a_write_that_has_ended_as_unknown_frees_the_window_with_its_response() {
 }
 
 #[test]
-fn what_can_never_succeed_ends_at_once() {
+fn a_private_map_write_fails_at_once_if_opening_its_session_is_refused() {
     for refusal in [Refusal::SessionTableFull, Refusal::NoSpace, Refusal::Stopping] {
         let mut machine = unopened();
         let call = machine.write(ms(0), NEVER, put("x"));
@@ -94,7 +94,7 @@ fn what_can_never_succeed_ends_at_once() {
 }
 
 #[test]
-fn only_a_node_that_ends_without_its_responses_leaves_a_write_in_doubt() {
+fn a_private_map_write_is_unknown_after_a_node_crash_and_definite_after_a_clean_stop() {
     let stop = |end: fn(&mut ClientMachine, Duration, ServerId)| {
         let mut machine = private();
         let call = machine.write(ms(10), NEVER, put("x"));

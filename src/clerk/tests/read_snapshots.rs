@@ -35,7 +35,7 @@ fn assert_closes(request: Request, index: u64) {
 }
 
 #[test]
-fn a_snapshot_that_opens_after_the_deadline_is_closed() {
+fn a_read_snapshot_that_opens_after_the_call_timed_out_is_closed() {
     let (mut machine, call, request) = opening(100);
     machine.tick(ms(100));
     assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
@@ -44,7 +44,7 @@ fn a_snapshot_that_opens_after_the_deadline_is_closed() {
 }
 
 #[test]
-fn the_snapshot_of_a_second_attempt_is_closed_on_its_own_server() {
+fn a_surplus_read_snapshot_from_a_retried_open_is_closed_on_the_server_that_holds_it() {
     for index in [9, 10] {
         let (mut machine, call, first) = opening(5_000);
         machine.tick(ms(400));

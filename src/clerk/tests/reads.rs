@@ -1,4 +1,4 @@
-//! Reads at any member, stale ones, and questions that wait for a change.
+//! Reads at any member, stale reads, and long polls.
 
 use super::*;
 use crate::clerk::watch::cursor::{Cursor, MirrorState};
@@ -14,13 +14,13 @@ fn watch(machine: &mut ClientMachine) {
     sent(machine, A);
 }
 
-/// How servers of 0.1.0 answer what they cannot read.
+/// Responds as a server of 0.1.0 does to a request that it cannot decode.
 fn misread(machine: &mut ClientMachine) {
     respond(machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed".into() }));
 }
 
 #[test]
-fn a_server_of_protocol_1_is_asked_for_a_read_that_it_knows() {
+fn a_read_falls_back_to_a_linearizable_read_on_a_server_of_protocol_1() {
     let mut machine = connected();
     machine.read(ms(10), ms(1_000), Query::Len, Reads::Own);
     sent(&mut machine, A);
@@ -29,7 +29,7 @@ fn a_server_of_protocol_1_is_asked_for_a_read_that_it_knows() {
 }
 
 #[test]
-fn a_watch_leaves_a_server_of_protocol_1_and_one_that_is_silent_to_other_calls() {
+fn a_watch_moves_to_another_server_if_its_server_is_of_protocol_1_or_silent() {
     let is_silent = |machine: &mut ClientMachine| _ = machine.write(ms(11), ms(9_000), put("x"));
     for mishap in [misread, is_silent] {
         let mut machine = connected();
@@ -44,7 +44,7 @@ fn a_watch_leaves_a_server_of_protocol_1_and_one_that_is_silent_to_other_calls()
 }
 
 #[test]
-fn an_index_of_another_log_is_given_up_and_a_write_meanwhile_is_not() {
+fn a_seen_index_from_another_log_is_dropped_but_the_index_of_a_concurrent_write_is_kept() {
     let mut machine = connected();
     machine.saw(Index(1_000));
     machine.read(ms(10), ms(1_000), Query::Len, Reads::Own);
@@ -63,7 +63,7 @@ fn an_index_of_another_log_is_given_up_and_a_write_meanwhile_is_not() {
 }
 
 #[test]
-fn a_reader_who_has_seen_a_key_come_hears_that_it_went() {
+fn a_mirror_reports_an_update_when_a_key_in_a_taken_view_is_removed_again() {
     let mut mirror = MirrorState::new(all());
     let page = Some(Page { pairs: Vec::new(), more: false });
     mirror.take(&mirror.question(0), WatchResponse { page, ..WatchResponse::nothing(1..1) });
@@ -86,7 +86,7 @@ fn reads_need_no_session_and_follow_the_leader() {
     let request = sent(&mut machine, A);
     assert_eq!(request.body, Ask::Read(Query::Len));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader: None }));
-    // Nobody knows a leader: the next server is tried after a pause.
+    // No leader is known: the next server is tried after a pause.
     assert!(machine.outputs().is_empty());
     machine.tick(ms(30));
     assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
@@ -97,7 +97,7 @@ fn reads_need_no_session_and_follow_the_leader() {
 }
 
 #[test]
-fn a_stale_read_asks_the_own_node_whoever_leads() {
+fn a_stale_read_goes_to_the_local_node_although_another_node_leads() {
     let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
@@ -107,14 +107,14 @@ fn a_stale_read_asks_the_own_node_whoever_leads() {
     sent(&mut machine, B);
     machine.read(ms(3), ms(2_000), Query::Len, Reads::Any);
     assert_eq!(sent(&mut machine, A).body, Ask::Stale(Query::Len));
-    // One that does not answer is not asked twice.
+    // A silent local node gets no second attempt.
     machine.link_up(ms(4), B);
     machine.tick(ms(304));
     let outputs = machine.outputs();
     assert!(outputs.iter().all(|output| matches!(output, Output::Send(B, _))), "{outputs:?}");
 }
 
-/// A node in this process that follows, and its leader, who has acknowledged this clerk's write at index 9.
+/// A client whose in-process node is a follower. The remote leader has acknowledged its write at index 9.
 fn wrote_through_another() -> ClientMachine {
     let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
@@ -131,7 +131,7 @@ fn wrote_through_another() -> ClientMachine {
 }
 
 #[test]
-fn a_stale_read_finds_what_its_clerk_has_written() {
+fn a_stale_read_skips_a_server_that_lags_behind_the_clients_own_writes() {
     let mut machine = wrote_through_another();
     let read = machine.read(ms(10), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
@@ -140,7 +140,7 @@ fn a_stale_read_finds_what_its_clerk_has_written() {
     assert_eq!(second.body, Ask::Stale(Query::Len));
     respond(&mut machine, 12, B, second.id, Ok(pairs(12)));
     assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(12)));
-    // What it has read it does not lose again either.
+    // Reads are monotonic too.
     let read = machine.read(ms(13), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 14, A, first.id, Ok(pairs(11)));
@@ -149,9 +149,9 @@ fn a_stale_read_finds_what_its_clerk_has_written() {
     assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(12)));
 }
 
-/// The leader is gone for good, and with it, as far as anybody can say, the write.
+/// The leader is gone for good, and no reachable server has the write.
 #[test]
-fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
+fn after_one_stale_read_waited_in_vain_for_a_fresh_server_later_reads_accept_the_lagging_server() {
     let mut machine = wrote_through_another();
     machine.link_down(ms(5), B);
     let read = machine.read(ms(10), ms(5_010), Query::Len, Reads::Any);
@@ -159,13 +159,13 @@ fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
     while endings.is_empty() {
         let outputs = machine.outputs();
         if outputs.is_empty() {
-            now = machine.wake_at().expect("it goes on looking").max(now);
+            now = machine.wake_at().expect("the read is still searching").max(now);
             machine.tick(now);
         }
         for output in outputs {
             match output {
-                Output::Disconnect(_) => panic!("no server says a cluster id"),
-                Output::Connect(server) => machine.connect_failed(now, server, "nobody".into()),
+                Output::Disconnect(_) => panic!("no server reports a cluster id"),
+                Output::Connect(server) => machine.connect_failed(now, server, "no answer".into()),
                 Output::Send(server, Request { id, .. }) => {
                     asked += 1;
                     assert_eq!(server, A);
@@ -187,9 +187,9 @@ fn a_survivor_is_read_as_it_is_after_one_read_that_waited() {
     assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(8)));
 }
 
-/// This node is cut off from the leader, and this clerk was for a while.
+/// The local node is cut off from the leader, and the client was for a while.
 #[test]
-fn a_stale_read_finds_own_writes_again_once_their_leader_can_be_reached() {
+fn a_stale_read_sees_the_clients_own_writes_again_once_the_leader_is_reachable() {
     let mut machine = wrote_through_another();
     machine.link_down(ms(5), B);
     let read = machine.read(ms(10), ms(200), Query::Len, Reads::Any);
@@ -198,7 +198,7 @@ fn a_stale_read_finds_own_writes_again_once_their_leader_can_be_reached() {
     machine.tick(ms(200));
     assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(8)));
 
-    // It does not wait, and connects to the leader for those that follow.
+    // The next read does not wait, and connects to the leader for later reads.
     let read = machine.read(ms(300), ms(2_000), Query::Len, Reads::Any);
     let first = sent(&mut machine, A);
     respond(&mut machine, 301, A, first.id, Ok(pairs(8)));

@@ -65,7 +65,7 @@ fn elected(server: ServerId, now: u64) -> Result<Answer, Refusal> {
 }
 
 #[test]
-fn a_write_goes_to_the_successor_within_a_heartbeat_under_the_same_number() {
+fn a_write_moves_to_the_new_leader_within_a_heartbeat_with_the_same_sequence_number() {
     let (mut machine, call, first) = waiting(FAST_TIMING);
     let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
     assert_eq!((at, server, number(&again)), (170, C, number(&first)));
@@ -74,7 +74,7 @@ fn a_write_goes_to_the_successor_within_a_heartbeat_under_the_same_number() {
 }
 
 #[test]
-fn a_write_that_the_successor_refuses_stays_in_doubt() {
+fn a_resent_write_that_the_new_leader_refuses_stays_in_doubt() {
     let (mut machine, call, _) = waiting(FAST_TIMING);
     let (at, server, again) = search(&mut machine, 400, by_place, elected).0.unwrap();
     respond(&mut machine, at, server, again.id, Err(Refusal::Busy));
@@ -83,7 +83,7 @@ fn a_write_that_the_successor_refuses_stays_in_doubt() {
 }
 
 #[test]
-fn a_slow_leader_keeps_its_write_and_the_search_ends_with_its_response() {
+fn a_write_stays_at_a_slow_leader_and_probing_stops_when_the_leader_responds() {
     let (mut machine, call, first) = waiting(FAST_TIMING);
     assert_eq!(search(&mut machine, 390, by_place, |_, _| names(1)), (None, 48));
     done(&mut machine, 390, A, first.id);
@@ -93,20 +93,20 @@ fn a_slow_leader_keeps_its_write_and_the_search_ends_with_its_response() {
 }
 
 #[test]
-fn neither_a_stale_follower_nor_another_address_of_the_leader_moves_a_write() {
+fn a_write_is_not_resent_for_a_stale_redirect_or_a_second_address_of_the_same_leader() {
     assert_eq!(search(&mut waiting(FAST_TIMING).0, 400, by_place, |_, _| names(2)).0, None);
     assert_eq!(search(&mut waiting(FAST_TIMING).0, 400, |_| 1, |_, _| CONFIRMED_READ), (None, 0));
 }
 
 #[test]
-fn a_successor_that_only_a_follower_knows_is_found() {
+fn a_new_leader_outside_the_server_list_is_found_through_a_followers_redirect() {
     let answer = |server, _| if server == ServerId(3) { CONFIRMED_READ } else { names(4) };
     let (at, server, _) = search(&mut waiting(FAST_TIMING).0, 400, by_place, answer).0.unwrap();
     assert_eq!((at, server), (170, ServerId(3)));
 }
 
 #[test]
-fn silence_counts_from_the_last_response_while_an_earlier_write_waits() {
+fn the_search_for_a_new_leader_is_timed_from_the_old_leaders_last_response() {
     let (mut machine, _, first) = waiting(FAST_TIMING);
     machine.write(ms(101), ms(5_000), put("y"));
     let second = sent(&mut machine, A);
@@ -116,7 +116,7 @@ fn silence_counts_from_the_last_response_while_an_earlier_write_waits() {
 }
 
 #[test]
-fn a_session_is_opened_at_the_successor() {
+fn a_session_open_request_to_a_silent_leader_is_resent_to_the_new_leader() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
     machine.greeted(A, NodeId(1), FAST_TIMING);
     machine.link_up(ms(0), A);
@@ -127,7 +127,7 @@ fn a_session_is_opened_at_the_successor() {
 }
 
 #[test]
-fn servers_with_no_timing_or_a_slow_one_get_no_probe() {
+fn a_client_sends_no_leader_probes_if_the_election_timeout_is_long_or_unreported() {
     for timing in [None, Some(ServerTiming { heartbeat_ms: 100, election_min_ms: 1_000 })] {
         let (resent, probes) = search(&mut waiting(timing).0, 401, by_place, elected);
         assert_eq!((resent.map(|(at, server, _)| (at, server)), probes), (Some((400, B)), 0));
@@ -135,7 +135,7 @@ fn servers_with_no_timing_or_a_slow_one_get_no_probe() {
 }
 
 #[test]
-fn the_pause_without_a_leader_is_a_heartbeat_within_bounds() {
+fn the_retry_pause_without_a_leader_is_the_heartbeat_interval_within_bounds() {
     for (heartbeat_ms, pause) in [(0, 10), (15, 15), (u32::MAX, 25)] {
         let (mut machine, _, first) = waiting(Some(ServerTiming { heartbeat_ms, election_min_ms: u32::MAX }));
         machine.link_up(ms(100), B);

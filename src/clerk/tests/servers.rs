@@ -1,8 +1,8 @@
-//! Which server a clerk asks: whom it follows, whom it leaves, and what it says where it reaches none.
+//! The choice of a server: redirects, failover, and the errors when no server is reachable.
 
 use super::*;
 
-/// Asks `A`, which says `answer` at `at`, in a call that ends there.
+/// Runs a read to its end, in which `A` responds with `answer` at time `at`.
 fn read_at_a(machine: &mut ClientMachine, at: u64, answer: Result<Answer, Refusal>) {
     let call = machine.read(ms(at), ms(at + 1), Query::Len, Reads::Newest);
     let request = sent(machine, A);
@@ -12,7 +12,7 @@ fn read_at_a(machine: &mut ClientMachine, at: u64, answer: Result<Answer, Refusa
 }
 
 #[test]
-fn a_server_that_stays_busy_is_left_and_returned_to_if_it_leads() {
+fn a_client_leaves_a_server_that_stays_busy_and_returns_on_a_redirect() {
     let mut machine = connected();
     machine.link_up(ms(5), B);
     for at in (10..=1_010).step_by(100) {
@@ -26,12 +26,12 @@ fn a_server_that_stays_busy_is_left_and_returned_to_if_it_leads() {
     respond(&mut machine, 1_021, A, request.id, Err(Refusal::Busy));
     machine.tick(ms(1_022));
     machine.outputs();
-    // Its time begins anew.
+    // The server's busy period starts again.
     read_at_a(&mut machine, 1_030, Err(Refusal::Busy));
 }
 
 #[test]
-fn a_busy_server_that_answers_some_is_not_left() {
+fn a_client_stays_with_a_busy_server_that_serves_some_requests() {
     let mut machine = connected();
     machine.link_up(ms(5), B);
     for at in (10..3_000).step_by(600) {
@@ -41,7 +41,7 @@ fn a_busy_server_that_answers_some_is_not_left() {
 }
 
 #[test]
-fn a_stale_read_that_the_own_node_refuses_is_asked_elsewhere() {
+fn a_stale_read_that_the_local_node_refuses_is_retried_on_another_server() {
     let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Any);
@@ -66,7 +66,7 @@ fn a_redirect_that_comes_after_its_call_has_ended_is_followed() {
 }
 
 #[test]
-fn calls_that_are_dropped_early_leave_a_silent_server_too() {
+fn a_client_leaves_a_silent_server_even_if_each_call_is_cancelled_early() {
     let mut machine = connected();
     machine.link_up(ms(5), B);
     for at in [10, 210] {
@@ -79,7 +79,7 @@ fn calls_that_are_dropped_early_leave_a_silent_server_too() {
 }
 
 #[test]
-fn a_redirect_is_followed_under_the_same_number() {
+fn a_redirected_write_is_resent_with_the_same_sequence_number() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(1_000), put("x"));
     let first = sent(&mut machine, A);
@@ -98,7 +98,7 @@ fn a_redirect_is_followed_under_the_same_number() {
 }
 
 #[test]
-fn a_lost_connection_asks_the_next_server_under_the_same_number() {
+fn after_a_lost_connection_a_write_goes_to_the_next_server_with_the_same_sequence_number() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(1_000), put("x"));
     let first = sent(&mut machine, A);
@@ -112,7 +112,7 @@ fn a_lost_connection_asks_the_next_server_under_the_same_number() {
 }
 
 #[test]
-fn silence_leaves_a_leader_that_is_cut_off_and_a_late_answer_still_counts() {
+fn a_client_leaves_a_silent_leader_but_still_accepts_its_late_response() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(5_000), put("x"));
     let first = sent(&mut machine, A);
@@ -124,7 +124,7 @@ fn silence_leaves_a_leader_that_is_cut_off_and_a_late_answer_still_counts() {
 }
 
 #[test]
-fn a_silent_leader_is_not_returned_to_on_the_word_of_others() {
+fn a_redirect_to_a_leader_that_was_just_silent_is_ignored() {
     let mut machine = connected();
     machine.link_up(ms(5), B);
     machine.write(ms(10), ms(5_000), put("x"));
@@ -138,7 +138,7 @@ fn a_silent_leader_is_not_returned_to_on_the_word_of_others() {
 }
 
 #[test]
-fn a_slow_leader_that_answers_others_is_given_time() {
+fn a_slow_write_is_not_resent_while_the_leader_responds_to_other_requests() {
     let mut machine = connected();
     machine.write(ms(10), ms(5_000), put("slow"));
     sent(&mut machine, A);
@@ -153,7 +153,7 @@ fn a_slow_leader_that_answers_others_is_given_time() {
 }
 
 #[test]
-fn connecting_is_staggered() {
+fn connection_attempts_to_several_servers_are_staggered() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
@@ -167,7 +167,7 @@ fn connecting_is_staggered() {
 }
 
 #[test]
-fn a_redirect_to_the_own_node_stays_in_the_process() {
+fn a_redirect_to_the_local_nodes_address_uses_the_in_process_link() {
     let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
     machine.link_up(ms(0), B);
     machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
@@ -180,10 +180,9 @@ fn a_redirect_to_the_own_node_stays_in_the_process() {
     sent(&mut machine, A);
 }
 
-/// Each call ends before the silence is long enough to speak against the server; a second one does not wait
-/// there again.
+/// Each call ends before the silence timeout, so the silence must be measured across calls.
 #[test]
-fn calls_with_short_deadlines_leave_a_silent_server_too() {
+fn a_client_leaves_a_silent_server_even_if_each_call_has_a_short_deadline() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
@@ -201,7 +200,7 @@ fn calls_with_short_deadlines_leave_a_silent_server_too() {
 }
 
 #[test]
-fn silence_is_not_counted_from_one_connection_to_the_next() {
+fn a_servers_silence_on_an_old_connection_does_not_count_after_a_reconnect() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     let first = machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
     assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
@@ -222,7 +221,7 @@ fn silence_is_not_counted_from_one_connection_to_the_next() {
 }
 
 #[test]
-fn who_could_not_connect_is_told_why() {
+fn a_call_that_cannot_connect_fails_with_the_connection_error() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
     machine.outputs();
@@ -232,7 +231,7 @@ fn who_could_not_connect_is_told_why() {
 }
 
 #[test]
-fn a_refusal_says_more_than_a_later_silence() {
+fn a_call_reports_a_refused_connection_rather_than_a_later_connect_timeout() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
     machine.connect_failed(
@@ -246,9 +245,9 @@ fn a_refusal_says_more_than_a_later_silence() {
     assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("revoked".into()));
 }
 
-/// Another user's nodes, say: waiting would not help.
+/// The servers belong to another cluster, so a retry cannot help.
 #[test]
-fn who_is_a_stranger_to_all_servers_is_told_at_once() {
+fn a_call_fails_at_once_if_every_server_rejects_the_clients_identity() {
     let stranger = || ConnectFailure {
         why: "it belongs to another cluster".into(),
         cause: ConnectFailureKind::Stranger,
@@ -259,14 +258,14 @@ fn who_is_a_stranger_to_all_servers_is_told_at_once() {
         let call = machine.read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
         assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
         machine.connect_failed(ms(at + 5), A, stranger());
-        assert_eq!(machine.outputs(), vec![Output::Connect(B)], "the other one may be no stranger");
+        assert_eq!(machine.outputs(), vec![Output::Connect(B)], "the second server may accept the client");
         machine.connect_failed(ms(at + 10), B, stranger());
         assert_eq!(ended(&mut machine, call), CallOutcome::Unreached(stranger().why));
     }
 }
 
 #[test]
-fn a_revocation_ends_a_read_in_flight_although_a_server_is_down() {
+fn a_revoked_client_key_fails_a_read_in_flight_although_a_server_is_down() {
     let revoked = || ConnectFailure { why: "revoked".into(), cause: ConnectFailureKind::Revoked };
     let mut machine = connected();
     let call = machine.read(ms(10), ms(60_000), Query::Len, Reads::Newest);
@@ -281,7 +280,7 @@ fn a_revocation_ends_a_read_in_flight_although_a_server_is_down() {
 }
 
 #[test]
-fn an_admin_request_without_a_response_is_not_called_undone() {
+fn an_admin_request_that_times_out_is_reported_as_possibly_in_progress() {
     let mut machine = connected();
     let remove = Ask::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
     let call = machine.ask(ms(10), ms(100), remove);
@@ -294,9 +293,9 @@ fn an_admin_request_without_a_response_is_not_called_undone() {
     );
 }
 
-/// Members call each other by addresses that this clerk cannot reach. It knows them by others.
+/// The members advertise addresses that this client cannot reach. Its own list has working ones.
 #[test]
-fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
+fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
     for refuses in [true, false] {
         let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
         let call = machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
@@ -306,9 +305,9 @@ fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
             machine.tick(ms(now));
             for output in machine.outputs() {
                 match output {
-                    Output::Disconnect(_) => panic!("no server says a cluster id"),
+                    Output::Disconnect(_) => panic!("no server reports a cluster id"),
                     Output::Connect(server) if server.0 < 3 => machine.link_up(ms(now), server),
-                    // Nobody says no, or nobody says anything.
+                    // The connection is either refused, or times out.
                     Output::Connect(server) if refuses => {
                         machine.connect_failed(ms(now), server, "refused".into());
                     }
@@ -337,7 +336,7 @@ fn a_leader_in_the_list_is_found_although_the_others_say_where_nobody_is() {
 }
 
 #[test]
-fn a_leader_out_of_reach_is_named() {
+fn a_call_redirected_to_an_unreachable_leader_fails_with_that_leaders_id_and_address() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(300), put("x"));
     let at = address(99);
@@ -345,7 +344,7 @@ fn a_leader_out_of_reach_is_named() {
         machine.tick(ms(now));
         for output in machine.outputs() {
             match output {
-                Output::Disconnect(_) => panic!("no server says a cluster id"),
+                Output::Disconnect(_) => panic!("no server reports a cluster id"),
                 Output::Connect(A) => machine.link_up(ms(now), A),
                 Output::Connect(server) => machine.connect_failed(ms(now), server, "no answer".into()),
                 Output::Send(_, request) => {
@@ -363,11 +362,11 @@ fn a_leader_out_of_reach_is_named() {
             }
         }
     }
-    panic!("it never ended");
+    panic!("the call never ended");
 }
 
 #[test]
-fn the_end_of_an_older_connection_leaves_the_new_one_alone() {
+fn the_close_of_an_old_connection_does_not_affect_its_replacement() {
     let mut state = DriverState::new(ClientMachine::new(vec![remote(1)], 4));
     state.connected(ms(1), A, Connection { link: Link::Local(Arc::new(SilentNode)), generation: 2 });
     state.link_lost(ms(2), A, Some(1));
@@ -412,7 +411,7 @@ fn read_among_followers(
 }
 
 #[test]
-fn a_client_that_is_sent_in_a_circle_tries_its_other_servers() {
+fn a_client_in_a_redirect_loop_tries_its_other_servers() {
     let at = |port| Some((NodeId(3), address(port)));
     assert!(read_among_followers(3, |_| at(1)).unwrap() < ms(100), "the leader advertises the address of A");
     assert!(read_among_followers(3, |from| at(if from == A { 2 } else { 1 })).unwrap() < ms(100));
@@ -421,7 +420,7 @@ fn a_client_that_is_sent_in_a_circle_tries_its_other_servers() {
 }
 
 #[test]
-fn a_client_that_has_no_other_server_names_the_wrong_address() {
+fn a_client_in_a_redirect_loop_without_other_servers_reports_the_leaders_wrong_address() {
     let (address, why) = (address(1), "the node that answers there does not lead".into());
     let ending = read_among_followers(2, |_| Some((NodeId(3), address)));
     assert_eq!(ending, Err(CallOutcome::LeaderUnreached { leader: 3, address, why }));

@@ -1,4 +1,4 @@
-//! How a clerk comes by its session, loses it, and gives it back.
+//! How a client opens its session, replaces an expired one, and closes it.
 
 use std::sync::Mutex;
 
@@ -9,7 +9,7 @@ use crate::kv::{self, Limits, LogTime, Owner, Proposal, StateMachine};
 use crate::wire::client::answer_to;
 
 #[test]
-fn an_expired_session_is_replaced_silently_where_nothing_is_in_doubt() {
+fn an_expired_session_is_replaced_transparently_if_no_write_is_in_doubt() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(1_000), put("x"));
     let first = sent(&mut machine, A);
@@ -22,9 +22,9 @@ fn an_expired_session_is_replaced_silently_where_nothing_is_in_doubt() {
     assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
 }
 
-/// Nobody has it in a session, so nothing of it can have expired.
+/// The write has no sequence number in any session, so it cannot end as expired.
 #[test]
-fn a_write_that_waits_for_a_new_session_in_vain_was_not_done() {
+fn a_write_that_times_out_waiting_for_a_new_session_fails_definitely() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(200), put("x"));
     let first = sent(&mut machine, A);
@@ -35,7 +35,7 @@ fn a_write_that_waits_for_a_new_session_in_vain_was_not_done() {
 }
 
 #[test]
-fn an_expired_session_is_told_where_a_write_is_in_doubt() {
+fn a_write_in_doubt_fails_as_expired_when_its_session_has_expired() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(1_000), put("x"));
     sent(&mut machine, A);
@@ -45,13 +45,13 @@ fn an_expired_session_is_told_where_a_write_is_in_doubt() {
     let again = machine.outputs();
     assert!(again.is_empty());
     machine.tick(ms(25));
-    // Asked again at B under the old number, which is gone by then.
+    // The write is resent to B with its old sequence number, whose session has expired by then.
     respond(&mut machine, 30, B, 4, Err(Refusal::SessionExpired));
     assert_eq!(ended(&mut machine, call), CallOutcome::Expired);
 }
 
 #[test]
-fn a_slow_answer_to_an_opening_is_taken_and_a_second_session_given_back() {
+fn a_late_session_open_response_is_used_and_the_duplicate_session_is_closed() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     machine.write(ms(0), ms(20_000), put("first"));
     machine.outputs();
@@ -66,17 +66,16 @@ fn a_slow_answer_to_an_opening_is_taken_and_a_second_session_given_back() {
     assert_eq!(sent(&mut machine, A).body, Ask::Close { session: SessionId(8) });
 }
 
-/// While nothing is committed, a clerk asks for a session again and again. All that come of it but one are
-/// given back.
+/// While nothing commits, the client repeats its request for a session. All but one of the resulting sessions are closed.
 #[test]
-fn however_many_sessions_come_late_one_is_kept() {
+fn of_many_late_opened_sessions_the_first_is_kept_and_the_rest_are_closed() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     machine.write(ms(0), ms(600_000), put("first"));
     machine.outputs();
     machine.link_up(ms(1), A);
     let mut opens = vec![sent(&mut machine, A)];
     while opens.len() < 100 {
-        machine.tick(machine.wake_at().expect("it goes on"));
+        machine.tick(machine.wake_at().expect("the request is retried"));
         let asked = machine.outputs().into_iter().filter_map(|output| match output {
             Output::Send(A, request) if request.body == Ask::Open => Some(request),
             _ => None,
@@ -93,7 +92,7 @@ fn however_many_sessions_come_late_one_is_kept() {
 }
 
 #[test]
-fn a_leader_that_answers_others_is_given_time_to_open() {
+fn a_session_open_is_not_resent_while_the_leader_responds_to_other_requests() {
     let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
     machine.write(ms(0), ms(20_000), put("first"));
     machine.read(ms(0), ms(20_000), Query::Len, Reads::Newest);
@@ -112,7 +111,7 @@ fn a_leader_that_answers_others_is_given_time_to_open() {
 }
 
 #[test]
-fn no_space_for_a_session_is_told_at_once() {
+fn a_write_fails_at_once_if_the_session_open_is_refused_for_disk_space() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(20_000), put("first"));
     machine.outputs();
@@ -123,7 +122,7 @@ fn no_space_for_a_session_is_told_at_once() {
 }
 
 #[test]
-fn a_session_given_back_late_does_not_end_the_next_one() {
+fn a_late_close_response_for_an_old_session_does_not_end_the_new_session() {
     let mut machine = connected();
     machine.close_session(ms(10), ms(1_000));
     let close = sent(&mut machine, A);
@@ -138,13 +137,13 @@ fn a_session_given_back_late_does_not_end_the_next_one() {
     assert_eq!(machine.session(), Some(SessionId(8)));
 }
 
-/// What a node of 0.1.0 says where the session is another clerk's.
+/// The response of a node of 0.1.0 to a write in another client's session.
 fn not_yours() -> Result<Answer, Refusal> {
     Err(Refusal::BadRequest { what: "numbers below 9 have been acknowledged".into() })
 }
 
 #[test]
-fn a_session_that_is_another_clerks_is_told_where_a_write_is_in_doubt() {
+fn a_write_in_doubt_fails_as_expired_when_its_session_belongs_to_another_client() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(400), put("x"));
     let first = sent(&mut machine, A);
@@ -157,7 +156,7 @@ fn a_session_that_is_another_clerks_is_told_where_a_write_is_in_doubt() {
 }
 
 #[test]
-fn a_session_that_is_another_clerks_is_replaced_silently_once() {
+fn a_session_that_belongs_to_another_client_is_replaced_transparently_only_once() {
     let mut machine = connected();
     let call = machine.write(ms(10), ms(1_000), put("x"));
     let first = sent(&mut machine, A);
@@ -171,7 +170,7 @@ fn a_session_that_is_another_clerks_is_replaced_silently_once() {
 }
 
 #[test]
-fn each_session_begins_at_a_number_of_its_own() {
+fn each_session_starts_at_a_random_sequence_number() {
     let mut random = [u64::MAX, 400].into_iter();
     let mut machine =
         ClientMachine::with_random(vec![local()], 4, move || random.next().expect("two sessions"));
@@ -186,17 +185,16 @@ fn each_session_begins_at_a_number_of_its_own() {
     let open = sent(&mut machine, A);
     respond(&mut machine, 4, A, open.id, Ok(Answer::Opened { session: SessionId(8) }));
     assert_eq!(number(&sent(&mut machine, A)), (8, 101, 101));
-    // One of the older session is asked again as it was: with a window that holds its number.
+    // A write of the older session is resent unchanged, with a window that contains its sequence number.
     respond(&mut machine, 5, A, lost.id, Err(Refusal::Lost));
     machine.tick(ms(50));
     assert_eq!(number(&sent(&mut machine, A)), (7, (1 << 62) + 1, 1 << 62));
     machine.forget(ms(51), call);
 }
 
-/// A machine's memory is copied and runs on twice. Their writes carry the same numbers until one of them is
-/// refused.
+/// A process's memory is cloned. Both copies use the same sequence numbers until the map refuses one copy's write.
 #[test]
-fn two_copies_of_one_clerk_both_have_their_writes_done() {
+fn two_clones_of_a_client_process_with_the_same_session_both_get_their_writes_applied() {
     let mut map = StateMachine::new(Limits::default());
     let owner = Owner([1; 16]);
     let mut apply = |request: &Request| {
@@ -229,7 +227,7 @@ fn two_copies_of_one_clerk_both_have_their_writes_done() {
 }
 
 #[test]
-fn a_write_that_has_ended_wants_no_session() {
+fn a_client_stops_opening_a_session_once_the_waiting_write_has_timed_out() {
     let mut machine = ClientMachine::new(vec![remote(1)], 4);
     let call = machine.write(ms(0), ms(100), put("x"));
     machine.outputs();
@@ -242,7 +240,7 @@ fn a_write_that_has_ended_wants_no_session() {
     assert_eq!((machine.outputs(), machine.wake_at()), (vec![], None));
 }
 
-/// A node of this process that does whatever it is asked, at once.
+/// An in-process node that records every request, and responds with success at once.
 struct RecordingNode {
     events: LinkEvents,
     asked: Arc<Mutex<Vec<Ask>>>,
@@ -261,7 +259,7 @@ impl LocalServer for RecordingNode {
 }
 
 #[tokio::test]
-async fn the_last_clone_of_a_clerk_gives_the_session_back() {
+async fn dropping_the_last_clone_of_a_client_closes_its_session() {
     let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
     let clerk = Clerk::new(vec![local()], Connector::new(endpoint));
     let asked = Arc::new(Mutex::new(Vec::new()));

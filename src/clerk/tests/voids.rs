@@ -28,7 +28,7 @@ fn refused_in_doubt(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
 }
 
 #[test]
-fn a_void_that_is_executed_makes_the_refusal_definite_and_frees_the_window() {
+fn an_executed_void_makes_the_refusal_of_a_write_in_doubt_definite_and_frees_its_sequence_number() {
     let denied = Refusal::PermissionDenied { key: "k".into(), is_range: false, is_write: true };
     for refusal in
         [QUOTA, Refusal::NoSpace, denied, Refusal::NotAllowed, Refusal::TooLarge { what: "".into() }]
@@ -42,7 +42,7 @@ fn a_void_that_is_executed_makes_the_refusal_definite_and_frees_the_window() {
 }
 
 #[test]
-fn a_void_that_finds_its_number_taken_leads_to_the_reply_and_keeps_the_session() {
+fn if_a_void_finds_its_write_already_executed_the_client_fetches_the_reply_and_keeps_the_session() {
     let (mut machine, call, void) = refused_in_doubt(&QUOTA);
     respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
     let again = sent(&mut machine, B);
@@ -53,7 +53,7 @@ fn a_void_that_finds_its_number_taken_leads_to_the_reply_and_keeps_the_session()
 }
 
 #[test]
-fn a_session_that_has_expired_refuses_both() {
+fn a_write_in_doubt_fails_as_expired_if_its_void_and_its_retry_both_find_no_session() {
     let (mut machine, call, void) = refused_in_doubt(&QUOTA);
     respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
     let again = sent(&mut machine, B);
@@ -63,7 +63,7 @@ fn a_session_that_has_expired_refuses_both() {
 
 /// A node of 0.3.0 on a full disk.
 #[test]
-fn a_void_that_is_refused_settles_nothing() {
+fn a_write_stays_unknown_if_its_void_is_refused_too() {
     let (mut machine, call, void) = refused_in_doubt(&Refusal::NoSpace);
     respond(&mut machine, 14, B, void.id, Err(Refusal::NoSpace));
     assert!(machine.outputs().is_empty());
@@ -76,7 +76,7 @@ fn a_void_that_is_refused_settles_nothing() {
 }
 
 #[test]
-fn a_void_whose_response_is_lost_is_sent_again() {
+fn a_void_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
     let (mut machine, call, _) = refused_in_doubt(&QUOTA);
     machine.tick(ms(5_000));
     assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);

@@ -1,9 +1,7 @@
-//! Clerks' machines against the real map in a made-up world: three servers whose leader changes, links that
-//! break, messages that are late or lost, entries that are executed long after their client was told that
-//! nobody knows, and, in some worlds, a cluster that is begun anew or put back from a copy while its clerks
-//! run on. However it goes, what was acknowledged is there once, and what was said not to be done is not
-//! there; and a stale read, asked of servers that are behind, finds what its clerk has written and read
-//! before.
+//! A randomized simulation of clients' state machines against the real map. The leader of three servers changes, links break,
+//! messages are late or lost, and entries are executed long after their call has ended as unknown. With some seeds the cluster is
+//! bootstrapped again or restored from a copy while the clients keep running. An acknowledged write must be applied once, and a
+//! definitely failed write never. A stale read at a lagging server must see its client's earlier writes and reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,7 +20,7 @@ use crate::kv::{
 use crate::wire::client::{Answer, Ask, NodeCluster, Query, Refusal, Request, Response, answer_to};
 
 const SEEDS: std::ops::RangeInclusive<u64> = 1..=200;
-/// Milliseconds in which calls begin; then everything comes to its end.
+/// New calls start for this many milliseconds. Then the remaining calls drain.
 const BUSY_MS: u64 = 20_000;
 const OWNER: Owner = Owner([1; 16]);
 
@@ -47,7 +45,7 @@ impl Lcg {
 
 #[derive(Clone, Copy, Default)]
 struct Link {
-    /// Which connection this is: messages of an older one are lost.
+    /// The connection's generation: messages of an older connection are lost.
     generation: u64,
     up: bool,
 }
@@ -70,29 +68,28 @@ enum Event {
 struct Client {
     machine: ClientMachine,
     links: [Link; 3],
-    /// Tokens that it has been told of: as written, or in a read.
+    /// The tokens that this client has written or read.
     known: BTreeSet<u64>,
-    /// A stale read looked for that as long as it may, and no write was acknowledged since: others need not
-    /// wait.
+    /// A stale read has waited its full time for those tokens, and no write was acknowledged since: later reads need not wait.
     has_waited: bool,
 }
 
 /// A stale read under way.
 struct StaleRead {
     begun: u64,
-    /// Milliseconds after which the stale read may return without the writes that its clerk was told of.
+    /// Milliseconds after which the stale read may return without its client's known tokens.
     timeout: u64,
     known: BTreeSet<u64>,
 }
 
-/// What became of each token that a call was to append.
+/// The outcome of each token that a call was to append.
 #[derive(Default)]
 struct WriteOutcomes {
     open: BTreeMap<(usize, CallId), u64>,
     parked: Vec<((usize, CallId), u64)>,
     done: Vec<u64>,
     not_done: Vec<u64>,
-    /// Nobody was told: they may be there once or not at all.
+    /// Writes without a reported outcome: each may be applied once or not at all.
     unreported: usize,
     /// Voids that were executed.
     voided: usize,
@@ -108,16 +105,16 @@ struct World {
     now: u64,
     clerks: Vec<Client>,
     map: StateMachine,
-    /// What each server has applied when it does not lead.
+    /// Each server's applied state, which may lag while it is a follower.
     applied: [StateMachine; 3],
     reads: BTreeMap<(usize, CallId), StaleRead>,
-    /// Stale reads that found all that they had to, and others.
+    /// The numbers of stale reads that saw all known tokens, and of those that did not.
     found: (usize, usize),
-    /// What earlier logs held when they ended.
+    /// The appended tokens of each earlier cluster at its end.
     ended: Vec<Bytes>,
-    /// A copy of the map that the cluster may be put back from.
+    /// A copy of the map from which the cluster may be restored.
     copy: Option<StateMachine>,
-    /// Its members run 0.1.0.
+    /// The members run 0.1.0.
     old_servers: bool,
     ttl_ms: u64,
     leader: Option<usize>,
@@ -228,7 +225,7 @@ impl World {
         self.events.insert((self.now + delay, self.next_event), event);
     }
 
-    // ---- What the clerk wants ----
+    // ---- The clients' outputs ----
 
     fn carry_out(&mut self) {
         for clerk in 0..self.clerks.len() {
@@ -254,7 +251,7 @@ impl World {
                     self.later(delay, Event::Request(LinkId { clerk, server, generation }, request));
                 }
             }
-            Output::Disconnect(_) => panic!("{} no server says a cluster id", self.replay()),
+            Output::Disconnect(_) => panic!("{} no server reports a cluster id", self.replay()),
             Output::Finish(call, ending) => self.ended((clerk, call), ending),
         }
     }
@@ -298,17 +295,16 @@ impl World {
             self.found.0 += 1;
             known.extend(there);
         } else {
-            // The places that a clerk remembers are of one log: after another one has begun a read may miss
-            // what is in that.
+            // A client's seen index belongs to one log, so a read may miss tokens after the cluster was replaced.
             assert!(
                 *has_waited || !self.ended.is_empty(),
-                "{replay} a read misses what its clerk knows after {took} ms"
+                "{replay} a read misses its client's known tokens after {took} ms"
             );
             self.found.1 += 1;
         }
     }
 
-    // ---- What happens ----
+    // ---- Events ----
 
     fn happen(&mut self, event: Event) {
         match event {
@@ -324,7 +320,7 @@ impl World {
                 );
             }
             Event::Connected { clerk, server, succeeds: false } => {
-                self.clerks[clerk].machine.connect_failed(ms(self.now), ServerId(server), "nobody".into());
+                self.clerks[clerk].machine.connect_failed(ms(self.now), ServerId(server), "no answer".into());
             }
             Event::Request(at, request) => self.arrive(at, request),
             Event::Execute { at, request, answered } => {
@@ -472,8 +468,7 @@ impl World {
         }
     }
 
-    /// All members stop, and a cluster with nothing in it, or with what an earlier copy held, is at their
-    /// addresses.
+    /// Replaces the cluster, at the same addresses, by an empty one or by one restored from an earlier copy.
     fn begin_anew(&mut self) {
         self.ended.push(self.log());
         let empty = StateMachine::new(*self.map.limits());
@@ -491,7 +486,7 @@ impl World {
         self.map.get(b"log").unwrap().map(|found| found.value).unwrap_or_default()
     }
 
-    // ---- What callers and the world do ----
+    // ---- Random calls and faults ----
 
     fn act(&mut self) {
         match self.random.below(100) {
@@ -585,7 +580,7 @@ impl World {
         self.clerks[clerk].machine.forget(ms(self.now), call);
     }
 
-    // ---- What must hold ----
+    // ---- Invariants ----
 
     fn check(&self) {
         let replay = self.replay();
@@ -599,13 +594,13 @@ impl World {
             }
         }
         for token in &self.outcomes.done {
-            assert!(there.contains_key(token), "{replay} {token} was acknowledged and is not there");
+            assert!(there.contains_key(token), "{replay} {token} was acknowledged and was not applied");
         }
         for token in &self.outcomes.not_done {
             let from = self.outcomes.rolled_back.get(token).unwrap_or(&0);
             assert!(
                 there.get(token).is_none_or(|last| last < from),
-                "{replay} {token} was said not to be done and is there"
+                "{replay} {token} failed definitely and was applied"
             );
         }
         assert!(self.clerks.iter().all(|clerk| clerk.machine.calls_under_way() == 0), "{replay}");
@@ -623,12 +618,12 @@ fn restored(map: &StateMachine) -> StateMachine {
     map.image()
         .chunks()
         .map(Result::unwrap)
-        .for_each(|chunk| restore.feed(&chunk).expect("it was just written"));
-    restore.finish().expect("it is whole")
+        .for_each(|chunk| restore.feed(&chunk).expect("the snapshot was just written"));
+    restore.finish().expect("the snapshot is complete")
 }
 
 #[test]
-fn no_call_is_told_anything_that_is_not_so() {
+fn under_random_faults_every_reported_call_outcome_matches_the_map() {
     let one = std::env::var("RAFTMAP_SEED").ok().and_then(|seed| seed.parse().ok());
     let seeds = one.map_or(SEEDS, |seed| seed..=seed);
     let (mut done, mut not_done, mut unreported) = (0, 0, 0);
@@ -642,13 +637,10 @@ fn no_call_is_told_anything_that_is_not_so() {
         unreported += outcomes.unreported;
         voided += outcomes.voided;
     }
-    // Worlds in which nothing works, or in which nothing is ever in doubt, would show little.
+    // A run with few successes, or few writes in doubt, would prove little.
     let is_significant = done > 7_000 && not_done > 7_000 && unreported > 1_500;
-    assert!(is_significant || one.is_some(), "{done} done, {not_done} not done, {unreported} unsaid");
+    assert!(is_significant || one.is_some(), "{done} done, {not_done} not done, {unreported} unreported");
     assert!(voided > 200 || one.is_some(), "{voided} voids were executed");
     let is_significant = found > 5_000 && missed > 100;
-    assert!(
-        is_significant || one.is_some(),
-        "{found} stale reads found all that they had to, {missed} did not"
-    );
+    assert!(is_significant || one.is_some(), "{found} stale reads saw all known tokens, {missed} did not");
 }

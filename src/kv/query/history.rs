@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_block_that_is_used_again_holds_only_new_changes() {
+    fn a_recycled_block_of_the_change_history_holds_only_new_changes() {
         let mut history = History::new(1_000);
         for index in 1..500 {
             history.note(index, b"key", Effect::Stored(&vec![7; if index % 50 == 0 { 400 } else { 30 }]));

@@ -78,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_all_lengths_are_the_bytes_they_were_made_of_and_in_their_order() {
+    fn inline_and_heap_keys_of_all_lengths_keep_their_bytes_and_their_order() {
         let plain: Vec<Vec<u8>> =
             (0..80).flat_map(|length| [0, 7, 255].map(|byte| vec![byte; length])).collect();
         for one in &plain {

@@ -1,9 +1,9 @@
-//! What each command does to the map, and the limits it keeps to.
+//! The effect of each command on the map, and its limits.
 
 use super::*;
 
 #[test]
-fn a_put_is_versioned_by_its_entry() {
+fn a_put_gives_the_key_the_log_index_as_its_version() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     assert_eq!(log.run(0, session, (1, 1), put("a", "x")), executed(2, Reply::Put { version: 2 }));
@@ -12,7 +12,7 @@ fn a_put_is_versioned_by_its_entry() {
 }
 
 #[test]
-fn append_creates_and_tells_the_whole_length() {
+fn append_creates_an_absent_key_and_returns_the_total_length() {
     let mut log = Log::new(SMALL_LIMITS);
     assert_eq!(log.once(append("a", "one")), Reply::Append { version: 2, length: 3 });
     assert_eq!(log.once(append("a", ",two")), Reply::Append { version: 5, length: 7 });
@@ -22,7 +22,7 @@ fn append_creates_and_tells_the_whole_length() {
 }
 
 #[test]
-fn delete_tells_whether_the_key_was_there() {
+fn delete_returns_whether_the_key_existed() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     assert_eq!(log.once(delete("a")), Reply::Delete { existed: true });
@@ -31,7 +31,7 @@ fn delete_tells_whether_the_key_was_there() {
 }
 
 #[test]
-fn compare_and_put_needs_the_very_version() {
+fn compare_and_put_succeeds_only_at_the_exact_version() {
     let mut log = Log::new(SMALL_LIMITS);
     assert_eq!(log.once(compare_and_put("a", 1, "x")), Reply::Mismatch { current: 0 });
     assert_eq!(log.once(compare_and_put("a", 0, "x")), Reply::Swapped { version: 5 });
@@ -42,7 +42,7 @@ fn compare_and_put_needs_the_very_version() {
 }
 
 #[test]
-fn a_key_that_came_back_has_a_higher_version_than_ever() {
+fn a_deleted_and_recreated_key_has_a_higher_version_than_before() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     let before = log.version("a");
@@ -53,7 +53,7 @@ fn a_key_that_came_back_has_a_higher_version_than_ever() {
 }
 
 #[test]
-fn commands_keep_to_the_limits() {
+fn commands_outside_the_key_and_value_limits_are_refused() {
     let check = |command: Command, expected: Result<(), LimitError>| {
         assert_eq!(command.check(&SMALL_LIMITS), expected, "{command:?}");
         let mut log = Log::new(SMALL_LIMITS);
@@ -86,7 +86,7 @@ fn commands_keep_to_the_limits() {
 }
 
 #[test]
-fn what_an_append_makes_keeps_to_the_limit_and_the_refusal_is_remembered() {
+fn an_append_beyond_the_value_limit_is_refused_and_its_retry_gets_the_cached_refusal() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(0, session, (1, 1), put("a", &"v".repeat(30)));
@@ -97,13 +97,13 @@ fn what_an_append_makes_keeps_to_the_limit_and_the_refusal_is_remembered() {
     let over = Reply::OutsideLimits(LimitError::ValueTooLong { length: 33, limit: 32 });
     assert_eq!(log.run(0, session, (3, 3), append("a", "y")), executed(4, over));
     log.run(0, session, (4, 3), delete("a"));
-    // It would fit by now, but the same number is the same request.
+    // The append would fit by now, but a retry gets the cached refusal.
     assert_eq!(log.run(0, session, (3, 3), append("a", "y")), duplicate(4, over));
     assert_eq!(log.value("a"), None);
 }
 
 #[test]
-fn what_is_stored_shares_no_memory_with_its_entry() {
+fn a_stored_pair_shares_no_memory_with_its_log_entry() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     for (sequence, command) in (1..).zip([put("a", "x"), compare_and_put("b", 0, "x"), append("c", "x")]) {
@@ -113,14 +113,14 @@ fn what_is_stored_shares_no_memory_with_its_entry() {
         Proposal { at: LogTime(0), request }.encode_into(&mut entry, &SMALL_LIMITS).unwrap();
         let entry = Bytes::from(entry);
         log.map.apply(log.next(), Proposal::decode(&entry, &SMALL_LIMITS).unwrap()).unwrap();
-        // The last handle to a buffer may have it back; one that is pinned stays shared.
+        // `try_into_mut` succeeds only if the map holds no reference to the entry's buffer.
         assert!(entry.try_into_mut().is_ok());
     }
     assert_eq!(log.map.len(), 3);
 }
 
 #[test]
-fn data_bytes_follow_every_change() {
+fn the_maps_count_of_data_bytes_follows_every_write() {
     let mut log = Log::new(SMALL_LIMITS);
     let mut check = |command: Command, expected: u64| {
         log.once(command);
@@ -137,7 +137,7 @@ fn data_bytes_follow_every_change() {
 }
 
 #[test]
-fn limits_are_checked_at_the_door() {
+fn validation_names_the_limit_that_is_out_of_range() {
     assert_eq!(Limits::default().validate(), Ok(()));
     const WIDE: Limits = Limits { window: 1_024, ..SMALL_LIMITS };
     assert_eq!(WIDE.validate(), Ok(()));
@@ -159,7 +159,7 @@ fn limits_are_checked_at_the_door() {
 
 #[test]
 #[should_panic(expected = "entry 3@1 does not follow 1@1")]
-fn an_entry_left_out_is_not_passed_over() {
+fn applying_an_entry_after_a_gap_in_the_log_panics() {
     let mut map = StateMachine::new(SMALL_LIMITS);
     map.skip(Position::new(1, 1));
     map.skip(Position::new(3, 1));
@@ -167,14 +167,14 @@ fn an_entry_left_out_is_not_passed_over() {
 
 #[test]
 #[should_panic(expected = "entry 1@1 does not follow 1@1")]
-fn an_entry_is_not_applied_twice() {
+fn applying_the_same_log_entry_twice_panics() {
     let mut map = StateMachine::new(SMALL_LIMITS);
     map.skip(Position::new(1, 1));
     map.skip(Position::new(1, 1));
 }
 
 #[test]
-fn skipping_moves_only_the_position() {
+fn skipping_an_entry_changes_only_the_applied_position() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     let (before, digest) = (log.map.clone(), log.map.digest().unwrap());

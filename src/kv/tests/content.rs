@@ -1,4 +1,4 @@
-//! A snapshot's content: its bytes, its way back, and what is refused on that way.
+//! A snapshot's content: its golden bytes, round trips, and the validation of damaged input.
 
 use super::*;
 use crate::kv::cached_reply::CachedReply;
@@ -11,7 +11,7 @@ macro_rules! one_of_each {
     }};
 }
 
-/// What Alice asks in [`varied`], from number 2 on.
+/// Alice's commands in [`log_with_every_record_kind`], from sequence number 2 on.
 fn commands() -> Vec<Command> {
     let (long, longer) = ("v".repeat(33), "k".repeat(9));
     vec![
@@ -28,8 +28,7 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-/// A state with something of everything: pairs, an idle session, one with a gap in its replies, every kind of
-/// reply.
+/// A state with pairs, an idle session, a session with a gap in its replies, and every kind of reply.
 fn varied() -> Log {
     let mut log = Log::new(Limits { window: 16, ..SMALL_LIMITS });
     log.open(10, BOB);
@@ -38,7 +37,7 @@ fn varied() -> Log {
         log.run(500, session, (sequence, 1), command);
     }
     log.run(600, session, (14, 3), put("d", "late"));
-    // The first look at the queue: Alice's session goes back in under its last use.
+    // The first pass over the expiry queue requeues Alice's session under its last use.
     log.apply(1_009, Request::Tick);
     log
 }
@@ -50,9 +49,9 @@ fn damaged(result: Result<StateMachine, RestoreError>) -> &'static str {
     }
 }
 
-/// A session that holds a reply which is not read back would make a snapshot that no member can start from.
+/// A cached reply that cannot be decoded would make a snapshot from which no member can start.
 #[test]
-fn every_reply_is_read_back() {
+fn every_command_reply_round_trips_through_the_session_cache() {
     let replies = one_of_each! {
         Reply::Put { .. } => Reply::Put { version: 3 },
         Reply::Append { .. } => Reply::Append { version: 3, length: 4 },
@@ -73,7 +72,7 @@ fn every_reply_is_read_back() {
 }
 
 #[test]
-fn the_content_has_these_bytes() {
+fn snapshot_content_matches_its_golden_bytes() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(256, ALICE);
     log.run(513, session, (2, 1), append("key", "v1"));
@@ -110,7 +109,7 @@ fn the_content_has_these_bytes() {
 }
 
 #[test]
-fn the_same_state_comes_back_whatever_the_pieces() {
+fn a_snapshot_restores_the_same_state_for_any_chunk_size() {
     let log = varied();
     let content = whole(&log.map.image());
     for piece in [1, 2, 3, 7, 64, content.len()] {
@@ -126,14 +125,14 @@ fn the_same_state_comes_back_whatever_the_pieces() {
 }
 
 #[test]
-fn an_empty_map_comes_back() {
+fn an_empty_map_round_trips_through_a_snapshot() {
     let map = StateMachine::new(Limits::default());
     let restored = restore(&whole(&map.image()), 9).unwrap();
     assert_eq!((restored.applied(), restored.digest().unwrap()), (Position::ZERO, map.digest().unwrap()));
 }
 
 #[test]
-fn requests_in_flight_are_answered_after_a_restore_as_before() {
+fn retried_writes_get_the_same_outcomes_after_a_snapshot_restore() {
     let mut log = varied();
     let mut restored = Log { map: restore(&whole(&log.map.image()), 50).unwrap() };
     let session = SessionId(2);
@@ -150,10 +149,10 @@ fn requests_in_flight_are_answered_after_a_restore_as_before() {
     assert_eq!(restored.map.digest().unwrap(), log.map.digest().unwrap());
 }
 
-/// The expiry queue is worked off lazily, so how far that has got must come along: otherwise the copy would
-/// look at other sessions than the original in the same entry, and differ from then on.
+/// The expiry queue is processed lazily, so a snapshot must keep its progress. Otherwise the copy would expire other sessions
+/// than the original in the same entry, and diverge.
 #[test]
-fn the_expiry_queue_comes_back_as_it_was() {
+fn the_session_expiry_queue_round_trips_through_a_snapshot() {
     let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
     let sessions: Vec<_> = (0..150).map(|_| log.open(0, ALICE)).collect();
     for session in &sessions[..100] {
@@ -171,7 +170,7 @@ fn the_expiry_queue_comes_back_as_it_was() {
 }
 
 #[test]
-fn the_digest_knows_the_state_and_not_the_way_to_it() {
+fn the_digest_depends_on_the_state_and_not_on_the_order_of_writes() {
     let mut one = Log::new(SMALL_LIMITS);
     let mut other = Log::new(SMALL_LIMITS);
     let (first, second) = (one.open(0, ALICE), other.open(0, ALICE));
@@ -194,7 +193,7 @@ fn the_digest_knows_the_state_and_not_the_way_to_it() {
 }
 
 #[test]
-fn an_image_stands_still_while_the_map_goes_on() {
+fn a_point_in_time_image_is_unchanged_by_later_writes_to_the_map() {
     let mut log = varied();
     let image = log.map.image();
     let (content, digest) = (whole(&image), image.digest().unwrap());
@@ -207,7 +206,7 @@ fn an_image_stands_still_while_the_map_goes_on() {
 }
 
 #[test]
-fn images_may_be_written_by_another_thread() {
+fn the_map_its_image_and_the_snapshot_decoder_are_send_and_sync() {
     fn sendable<T: Send + Sync + 'static>() {}
     sendable::<Image>();
     sendable::<StateMachine>();
@@ -215,7 +214,7 @@ fn images_may_be_written_by_another_thread() {
 }
 
 #[test]
-fn chunks_are_bounded_and_made_one_at_a_time() {
+fn snapshot_chunks_are_bounded_in_size() {
     let mut log = Log::new(Limits::default());
     for number in 0..40_u8 {
         log.once(Command::Put { key: Bytes::from(vec![number]), value: Bytes::from(vec![number; 10_000]) });
@@ -232,7 +231,7 @@ fn chunks_are_bounded_and_made_one_at_a_time() {
 }
 
 #[test]
-fn a_content_cut_anywhere_is_incomplete() {
+fn snapshot_content_truncated_at_any_byte_is_rejected_as_incomplete() {
     let content = whole(&varied().map.image());
     for cut in 0..content.len() {
         let result = restore(&content[..cut], 64);
@@ -241,7 +240,7 @@ fn a_content_cut_anywhere_is_incomplete() {
 }
 
 #[test]
-fn nothing_may_follow_the_last_record() {
+fn snapshot_content_with_trailing_bytes_is_rejected() {
     let mut content = whole(&varied().map.image());
     content.push(0);
     for piece in [1, content.len()] {
@@ -249,10 +248,10 @@ fn nothing_may_follow_the_last_record() {
     }
 }
 
-/// Whether a flipped bit is found is the file's business. Here it must not panic, and must not be read as
-/// something that would be written in other bytes.
+/// The file's checksum detects flipped bits. The decoder must only not panic, and not accept bytes that it would encode
+/// differently.
 #[test]
-fn every_flipped_bit_is_refused_or_read_as_what_it_says() {
+fn snapshot_content_with_a_flipped_bit_is_rejected_or_reencodes_to_the_same_bytes() {
     let content = whole(&varied().map.image());
     let mut refused = 0;
     for bit in 0..content.len() * 8 {
@@ -267,7 +266,7 @@ fn every_flipped_bit_is_refused_or_read_as_what_it_says() {
 }
 
 #[test]
-fn another_version_is_named() {
+fn snapshot_content_of_a_newer_format_is_rejected_with_both_version_numbers() {
     let error = restore(&[3, 0, 0], 1).unwrap_err();
     assert_eq!(error, RestoreError::Version { found: 3 });
     assert_eq!(
@@ -277,7 +276,7 @@ fn another_version_is_named() {
 }
 
 #[test]
-fn an_error_is_given_again_and_again() {
+fn the_snapshot_decoder_repeats_its_first_error_on_every_later_call() {
     let content = whole(&varied().map.image());
     let mut restore = SnapshotDecoder::new();
     assert_eq!(restore.feed(&[9]), Err(RestoreError::Version { found: 9 }));
@@ -285,9 +284,9 @@ fn an_error_is_given_again_and_again() {
     assert_eq!(restore.finish().err(), Some(RestoreError::Version { found: 9 }));
 }
 
-/// The places below are those of `the_content_has_these_bytes`.
+/// The offsets below are those of `snapshot_content_matches_its_golden_bytes`.
 #[test]
-fn what_breaks_a_rule_is_refused_by_its_name() {
+fn invalid_snapshot_content_is_rejected_with_the_name_of_the_failed_check() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(256, ALICE);
     log.run(513, session, (2, 1), append("key", "v1"));
@@ -330,7 +329,7 @@ fn what_breaks_a_rule_is_refused_by_its_name() {
 }
 
 #[test]
-fn records_out_of_order_are_refused() {
+fn snapshot_records_out_of_order_are_rejected() {
     let mut log = Log::new(SMALL_LIMITS);
     let (one, two) = (log.open(0, ALICE), log.open(0, ALICE));
     log.run(0, one, (1, 1), put("a", "x"));
@@ -353,7 +352,7 @@ fn records_out_of_order_are_refused() {
 }
 
 #[test]
-fn a_length_is_refused_before_its_body_is_awaited() {
+fn an_oversized_snapshot_record_is_rejected_before_its_body_arrives() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     let content = whole(&log.map.image());

@@ -1,9 +1,9 @@
-//! Expiry: by log time alone, at the very millisecond, and never much work in one entry.
+//! Session expiry: by log time alone, exact to the millisecond, with bounded work in each entry.
 
 use super::*;
 
 #[test]
-fn a_session_lives_to_the_last_millisecond_and_no_longer() {
+fn a_session_expires_exactly_at_the_end_of_its_ttl() {
     for (at, is_alive) in [(0, true), (999, true), (1_000, false), (u64::MAX, false)] {
         let mut log = Log::new(SMALL_LIMITS);
         let session = log.open(0, ALICE);
@@ -21,7 +21,7 @@ fn every_request_of_its_owner_keeps_a_session_alive() {
     log.run(900, session, (1, 1), put("a", "x"));
     log.run(1_800, session, (1, 1), put("a", "x")); // a duplicate
     log.run(2_700, session, (99, 1), put("a", "x")); // refused by the window
-    log.run(3_600, session, (0, 1), put("a", "x")); // refused as settled
+    log.run(3_600, session, (0, 1), put("a", "x")); // refused as acknowledged
     assert!(matches!(log.run(4_599, session, (2, 1), put("a", "y")), Outcome::Executed { .. }));
     assert_eq!(log.apply(5_598, Request::Tick), Outcome::Ticked);
     assert_eq!(log.map.sessions_len(), 1);
@@ -33,17 +33,17 @@ fn every_request_of_its_owner_keeps_a_session_alive() {
 fn log_time_never_goes_back() {
     let mut log = Log::new(SMALL_LIMITS);
     log.apply(1_000, Request::Tick);
-    let session = log.open(3, ALICE); // a leader that began again: counts as 1,000
+    let session = log.open(3, ALICE); // a new leader with an earlier clock: counts as 1,000
     assert_eq!(log.map.log_time(), LogTime(1_000));
     assert!(matches!(log.run(1_999, session, (1, 1), put("a", "x")), Outcome::Executed { .. }));
     assert_eq!(log.run(2_999, session, (1, 1), put("a", "x")), refused(SessionError::SessionExpired));
 }
 
 #[test]
-fn a_session_due_but_still_queued_has_expired() {
+fn a_session_past_its_ttl_is_refused_before_it_is_removed_from_the_table() {
     let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
     let sessions: Vec<_> = (0..130).map(|_| log.open(0, ALICE)).collect();
-    // The first entry clears 64 away, the second 64 more; the last two are refused all the same.
+    // The first entry removes 64 sessions, the second 64 more. The last two are refused although still in the table.
     let last = sessions[129];
     assert_eq!(log.run(1_000, last, (1, 1), put("a", "x")), refused(SessionError::SessionExpired));
     assert_eq!(log.map.sessions_len(), 66);
@@ -55,7 +55,7 @@ fn a_session_due_but_still_queued_has_expired() {
 }
 
 #[test]
-fn sessions_in_use_are_queued_again_and_hide_none_behind_them() {
+fn active_sessions_are_requeued_and_do_not_block_the_expiry_of_idle_sessions() {
     let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
     let sessions: Vec<_> = (0..130).map(|_| log.open(0, ALICE)).collect();
     for session in &sessions[..100] {
@@ -71,7 +71,7 @@ fn sessions_in_use_are_queued_again_and_hide_none_behind_them() {
 }
 
 #[test]
-fn next_expiry_is_the_head_of_the_queue() {
+fn the_next_session_expiry_is_that_of_the_oldest_open_session() {
     let mut log = Log::new(SMALL_LIMITS);
     assert_eq!(log.map.next_expiry(), None);
     let session = log.open(5, ALICE);
@@ -82,7 +82,7 @@ fn next_expiry_is_the_head_of_the_queue() {
 }
 
 #[test]
-fn closed_sessions_leave_nothing_in_the_queue() {
+fn closed_sessions_are_removed_from_the_expiry_queue() {
     let mut log = Log::new(SMALL_LIMITS);
     for _ in 0..1_000 {
         let session = log.open(0, ALICE);
@@ -93,12 +93,12 @@ fn closed_sessions_leave_nothing_in_the_queue() {
 }
 
 #[test]
-fn a_time_to_live_beyond_all_time_expires_only_at_its_end() {
+fn a_session_with_the_maximum_ttl_expires_only_at_the_maximum_log_time() {
     let mut log = Log::new(Limits { session_ttl_ms: u64::MAX, ..SMALL_LIMITS });
     let session = log.open(10, ALICE);
     assert!(matches!(log.run(u64::MAX - 1, session, (1, 1), put("a", "x")), Outcome::Executed { .. }));
     assert_eq!(log.run(u64::MAX, session, (2, 1), put("a", "x")), refused(SessionError::SessionExpired));
-    // Time stands still from here on, and nothing breaks.
+    // Log time cannot advance any further, and nothing overflows.
     log.open(u64::MAX, ALICE);
     log.apply(u64::MAX, Request::Tick);
     assert_eq!(log.map.sessions_len(), 0);

@@ -1,5 +1,4 @@
-//! The bytes of what travels and what the log keeps. They change with a new format only: a later version must
-//! still read these.
+//! The golden bytes of messages and log entries. They change only with a new format, and later versions must still read these.
 
 use serde::{Deserialize, Serialize};
 
@@ -31,7 +30,7 @@ fn request(command: Command) -> Proposal {
 const OWNER: &str = "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1";
 
 #[test]
-fn proposals_have_these_bytes() {
+fn proposals_match_their_golden_bytes() {
     let (owner, session) = (Owner([0xA1; 16]), SessionId(300));
     // Log time 1000, the request's number, its fields.
     check(proposal(Request::Open { owner }), &format!("fbe803 00 {OWNER}"));
@@ -46,7 +45,7 @@ fn proposals_have_these_bytes() {
 }
 
 #[test]
-fn transactions_have_these_bytes() {
+fn transaction_proposals_match_their_golden_bytes() {
     let check = |transaction: Transaction, expected: &str| {
         let begin = format!("fbe803 04 {OWNER} fb2c01 07 05");
         check(proposal(transact(SessionId(300), (7, 5), transaction)), &format!("{begin} {expected}"));
@@ -70,7 +69,7 @@ fn transactions_have_these_bytes() {
 }
 
 #[test]
-fn limits_have_these_bytes() {
+fn encoded_limits_match_their_golden_bytes() {
     let bytes = Limits::default().encode().unwrap();
     let expected = [251, 0, 16, 252, 0, 0, 16, 0, 252, 0, 0, 2, 0, 252, 0x80, 0xEE, 0x36, 0, 251, 0, 4];
     assert_eq!(bytes, expected);
@@ -87,7 +86,7 @@ fn limits_have_these_bytes() {
 }
 
 #[test]
-fn outcomes_have_these_bytes() {
+fn request_outcomes_match_their_golden_bytes() {
     check(Outcome::Opened { session: SessionId(9) }, "00 09");
     check(Outcome::TableFull, "01");
     check(Outcome::Closed, "02");
@@ -113,7 +112,7 @@ fn outcomes_have_these_bytes() {
 }
 
 #[test]
-fn scans_and_pages_have_these_bytes() {
+fn scans_and_pages_match_their_golden_bytes() {
     check(Scan { keys: Keys::Prefix(bytes("a")), after: None, limit: 9 }, "00 01 61 00 09");
     let keys = Keys::Range { start: bytes("a"), end: Some(bytes("b")) };
     check(Scan { keys, after: Some(bytes("aa")), limit: 9 }, "01 01 61 01 01 62 01 02 6161 09");
@@ -155,7 +154,7 @@ fn the_longest_proposal_fits_its_limit_and_one_byte_more_does_not() {
 }
 
 #[test]
-fn the_largest_pages_fit_their_limit() {
+fn the_largest_scan_pages_fit_their_encoded_size_limit() {
     let check = |limits: Limits, pairs: usize, key: usize, value: usize| {
         let pair =
             Pair { key: Bytes::from(vec![1; key]), value: Bytes::from(vec![2; value]), version: u64::MAX };

@@ -118,8 +118,8 @@ pub(super) fn for_each_seed(test: &str, seeds: std::ops::Range<u64>, play: fn(u6
 }
 
 #[test]
-fn layers_agree_with_the_model_under_random_requests() {
-    for_each_seed("layers_agree_with_the_model", 0..12, |seed| {
+fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
+    for_each_seed("a_map_with_lsm_layers_matches", 0..12, |seed| {
         let (mut rng, mut model) = (Rng(SplitMix64(seed)), Model::default());
         let (mut layered, mut plain) =
             (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
@@ -156,7 +156,7 @@ fn layers_agree_with_the_model_under_random_requests() {
 
 /// Long runs of removed pairs are noted and jumped over, while old states are read beside the newest.
 #[test]
-fn scans_of_old_and_new_states_are_right_beside_runs_of_removed_pairs() {
+fn scans_of_old_and_new_states_are_correct_around_long_runs_of_deleted_keys() {
     for_each_seed("scans_of_old_and_new_states", 0..8, |seed| {
         let (mut rng, limits) = (Rng(SplitMix64(seed)), Limits::default());
         let (mut layered, mut plain, mut states) =
@@ -210,7 +210,7 @@ fn the_head_of_a_drained_queue_is_found_without_reading_the_taken_items() {
 }
 
 #[test]
-fn a_map_that_may_not_block_reports_a_miss_and_never_an_absent_key() {
+fn a_non_blocking_read_of_an_uncached_table_reports_a_cache_miss_and_not_an_absent_key() {
     let mut layered = LayeredMap::new(Limits::default(), 0);
     layered.commit(Transaction::new().put("key", "value"));
     layered.map.freeze();
@@ -219,12 +219,12 @@ fn a_map_that_may_not_block_reports_a_miss_and_never_an_absent_key() {
     assert!(matches!(map.get(b"key"), Err(TableError::NotCached)));
     assert!(matches!(map.scan(&Scan::prefix("")), Err(TableError::NotCached)));
     assert!(matches!(map.clone().pairs.delete(b"key"), Err(TableError::NotCached)));
-    assert_eq!(layered.fs.calls(), before, "it has touched the file");
+    assert_eq!(layered.fs.calls(), before, "a cached read touched the file");
     assert_eq!(map.blocking().get(b"key").unwrap().unwrap().value, "value");
 }
 
 #[test]
-fn a_snapshot_without_pairs_has_golden_bytes_and_is_no_empty_map() {
+fn a_snapshot_with_its_pairs_in_tables_matches_its_golden_bytes_and_never_loads_as_an_empty_map() {
     let mut layered = LayeredMap::new(SMALL_LIMITS, 0);
     layered.commit(Transaction::new().put("key", "value"));
     let with_pairs = whole(&layered.map.image());

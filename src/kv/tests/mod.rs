@@ -1,4 +1,4 @@
-//! Tests of the map: a log that is written by hand, and one story or one table a test.
+//! Tests of the map, on a log that each test writes entry by entry.
 #![allow(clippy::disallowed_methods, reason = "a seed may come from the environment")]
 
 mod catching_up;

@@ -19,7 +19,7 @@ impl Rng {
     }
 }
 
-/// Requests that are mostly sensible and sometimes not.
+/// A random request, valid most of the time.
 pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
     let owner = if rng.below(8) == 0 { BOB } else { ALICE };
     let session = match rng.below(12) {
@@ -59,7 +59,7 @@ pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
     }
 }
 
-/// Few keys, so that steps meet each other and what is there.
+/// Uses few keys, so that steps meet each other and existing pairs.
 fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
     let mut transaction = Transaction::new();
     for _ in 0..rng.below(3) {
@@ -126,7 +126,7 @@ fn command(rng: &mut Rng, model: &Model) -> Command {
     }
 }
 
-/// At most 64 sessions: then every due one is gone within one entry, and the model need not know the queue.
+/// At most 64 sessions, so that one entry removes all expired ones and the model needs no expiry queue.
 fn play(seed: u64, steps: u64) {
     let mut rng = Rng(SplitMix64(seed));
     let limits =
@@ -145,7 +145,7 @@ fn play(seed: u64, steps: u64) {
         let expected = model.apply(&limits, &proposal);
         let outcome = log.map.apply(log.next(), proposal.clone()).unwrap();
         assert_eq!(outcome, expected, "step {step}: {proposal:?}");
-        // One that was never restored still knows which command each reply is for.
+        // A map that was never restored still has the fingerprint of each cached reply.
         let remembered = untouched.map.apply(untouched.next(), proposal).unwrap();
         let refused = remembered == refused(SessionError::NumberTaken)
             && matches!(expected, Outcome::Duplicate { .. } | Outcome::Transacted { .. });
@@ -164,13 +164,13 @@ fn play(seed: u64, steps: u64) {
 
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
-fn random_logs_agree_with_the_model() {
-    for_each_seed("random_logs_agree_with_the_model", 0..25, |seed| play(seed, 2_000));
+fn the_map_matches_the_reference_model_on_random_logs() {
+    for_each_seed("the_map_matches_the_reference_model_on_random_logs", 0..25, |seed| play(seed, 2_000));
 }
 
-/// Any request at all, with numbers from every corner: the outcome is of no interest, that there is one is.
+/// Any outcome is acceptable, as long as there is no panic.
 #[test]
-fn no_request_makes_it_panic() {
+fn requests_with_extreme_numbers_never_panic_the_state_machine() {
     let corners = [0, 1, 2, 3, 4, 5, 999, 1_000, 1_001, u64::MAX - 1_000, u64::MAX - 1, u64::MAX];
     for seed in 0..200 {
         let mut rng = Rng(SplitMix64(seed));

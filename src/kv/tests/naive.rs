@@ -1,5 +1,5 @@
-//! A naive model of the map and its sessions: two `BTreeMap`s, written as plainly as the rules read. The fuzz
-//! target `session_table` holds the map against it, too.
+//! A reference model of the map and its sessions: two `BTreeMap`s that follow the rules literally. The fuzz target
+//! `session_table` uses it too.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ pub(super) struct Model {
     pub(super) time: u64,
     pub(super) index: u64,
     pub(super) pairs: ModelPairs,
-    /// When keys go by themselves.
+    /// The expiry time of each key with a TTL.
     pub(super) expiries: Expiries,
     pub(super) sessions: BTreeMap<u64, ModelSession>,
 }
@@ -210,7 +210,7 @@ impl Model {
     }
 }
 
-/// On a copy of everything, which takes the map's place if all steps succeed.
+/// Runs the steps on a copy, which replaces the map if all succeed.
 fn transact(
     pairs: &mut ModelPairs,
     expiries: &mut Expiries,
@@ -287,7 +287,7 @@ fn transact(
     Ok(Transacted::Done { version, number })
 }
 
-/// What was found instead.
+/// The version or count that was found, if the condition is not met.
 #[allow(unreachable_patterns, reason = "the fuzz target includes this file, and conditions may become more")]
 fn unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
     let version = |key: &[u8]| pairs.get(key).map_or(0, |(_, version)| *version);
@@ -309,7 +309,7 @@ fn unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
     }
 }
 
-/// What can be said against a command without the map.
+/// The limit that a command violates whatever the map holds.
 fn outside(limits: &Limits, command: &Command) -> Option<LimitError> {
     let value = match command {
         Command::Put { value, .. } | Command::Append { value, .. } | Command::CompareAndPut { value, .. } => {

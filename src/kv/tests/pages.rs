@@ -1,4 +1,4 @@
-//! The tree of pages against a `BTreeMap`: pairs of all lengths, and images that stand still.
+//! The tree of pages against a `BTreeMap`: pairs of all lengths, and clones that later writes must not change.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -56,7 +56,7 @@ fn loaded(pairs: &PairStore) -> PairStore {
     builder.finish()
 }
 
-/// The map grows, shrinks and grows again; values of nothing, of some bytes, over a page, and of the limit.
+/// The map grows, shrinks and grows again. Values are empty, short, longer than a page, or at the limit.
 fn play(seed: u64) {
     let mut random = SplitMix64(seed);
     let mut below = move |bound: u64| random.draw() % bound;
@@ -120,8 +120,8 @@ fn play(seed: u64) {
 
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
-fn pages_hold_what_a_plain_map_holds() {
-    for_each_seed("pages_hold_what_a_plain_map_holds", 15..28, play);
+fn the_page_tree_matches_a_btree_map_under_random_writes() {
+    for_each_seed("the_page_tree_matches_a_btree_map_under_random_writes", 15..28, play);
 }
 
 #[test]
@@ -153,7 +153,7 @@ fn a_long_value_is_shared_with_its_readers() {
 }
 
 #[test]
-fn what_is_emptied_takes_pairs_again() {
+fn an_emptied_page_tree_accepts_new_pairs() {
     let mut pairs = PairStore::default();
     for round in 0..3 {
         (0..2_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1 + round).unwrap());
@@ -166,7 +166,7 @@ fn what_is_emptied_takes_pairs_again() {
 }
 
 #[test]
-fn keys_that_only_rise_fill_their_pages() {
+fn inserts_in_ascending_key_order_leave_full_pages() {
     let mut pairs = PairStore::default();
     (0..10_000_u32).for_each(|number| pairs.put(&number.to_be_bytes(), &[7; 50], 1).unwrap());
     let (pages, bytes) = (pairs.tree.pages_from(&[]).count(), 10_000 * (17 + 4 + 50));
@@ -174,7 +174,7 @@ fn keys_that_only_rise_fill_their_pages() {
 }
 
 #[test]
-fn a_tree_that_is_consumed_gives_all_pages_and_keeps_none_that_it_has_given() {
+fn consuming_a_tree_yields_all_pages_and_releases_each_yielded_page() {
     let mut pairs = PairStore::default();
     (0..10_000_u32).for_each(|key| pairs.put(&key.to_be_bytes(), &[1; 200], 1).unwrap());
     let frozen = pairs.tree.clone();

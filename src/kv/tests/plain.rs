@@ -60,12 +60,12 @@ fn mixed(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
 }
 
 #[test]
-fn puts_in_place_have_the_outcome_the_changes_and_the_state_of_the_overlay() {
+fn bulk_put_transactions_give_the_same_result_in_place_as_on_the_overlay() {
     assert!(compare(LIMITS, 1_000, transaction).pairs.tree.checked_branches() > 10);
 }
 
 #[test]
-fn plain_steps_have_the_outcome_the_changes_and_the_state_of_the_overlay() {
+fn mixed_transactions_give_the_same_result_in_place_as_on_the_overlay() {
     compare(Limits { key_bytes: 64, value_bytes: 3, ..LIMITS }, 3_000, mixed);
 }
 
@@ -139,5 +139,9 @@ fn ascending_pairs_fill_their_pages_in_a_tree_of_three_levels() {
         pairs.tree.pages_from(&[]).inspect(|page| assert!(page.records().len() <= PAGE_BYTES)).count();
     assert!(pages < 6_700 && pairs.tree.checked_branches() > 66, "{pages} pages");
     assert!(keys.iter().all(|key| pairs.tree.get(key).is_some()));
-    assert_eq!(pairs.tree.page(b"later").unwrap().pairs().count(), 1, "it was carried from page to page");
+    assert_eq!(
+        pairs.tree.page(b"later").unwrap().pairs().count(),
+        1,
+        "the last key was moved from page to page"
+    );
 }

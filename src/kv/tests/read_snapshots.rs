@@ -1,4 +1,4 @@
-//! The bounds of read snapshots. The simulator holds their contents against its model.
+//! The limits of read snapshots. The simulator checks their contents against its model.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -30,7 +30,7 @@ fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool
 }
 
 #[test]
-fn their_number_and_their_lifetime_are_bounded() {
+fn read_snapshots_are_limited_in_number_and_lifetime() {
     let (mut map, held) = (map_of(1), &mut ReadSnapshots::new(LIMITS));
     let opened = [1, 2, 3].map(|second| open(held, &mut map, second));
     assert_eq!(opened, [SnapshotResponse::Opened, SnapshotResponse::Opened, SnapshotResponse::TooMany]);
@@ -39,7 +39,7 @@ fn their_number_and_their_lifetime_are_bounded() {
 }
 
 #[test]
-fn a_hot_key_costs_one_page_and_many_keys_end_the_oldest() {
+fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages_are_replaced() {
     let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
     let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
         open(held, &mut map, token);
@@ -52,7 +52,7 @@ fn a_hot_key_costs_one_page_and_many_keys_end_the_oldest() {
 }
 
 #[test]
-fn the_memory_that_is_counted_covers_every_page_that_is_kept_alive() {
+fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
     for seed in 0..20 {
         let (mut random, mut map, mut held) = (SplitMix64(seed), map_of(3_000), ReadSnapshots::new(LIMITS));
         // Every second page is half empty, and will be merged with a neighbour although no write touches it.
@@ -80,7 +80,7 @@ fn the_memory_that_is_counted_covers_every_page_that_is_kept_alive() {
 }
 
 #[test]
-fn other_holders_of_newer_pages_cost_a_read_snapshot_nothing() {
+fn pages_held_only_by_other_clones_of_the_map_are_not_charged_to_a_read_snapshot() {
     let (mut map, held) = (map_of(1_000), &mut ReadSnapshots::new(LIMITS));
     open(held, &mut map, 1);
     let counted = [1, 2, 3].map(|version| {
@@ -93,7 +93,7 @@ fn other_holders_of_newer_pages_cost_a_read_snapshot_nothing() {
 
 /// The pair goes before the page, after it, or into it. A clone of the tree shares every branch and page at each write.
 #[test]
-fn a_key_that_comes_and_goes_is_counted_once() {
+fn repeated_puts_and_deletes_of_a_key_are_charged_to_a_read_snapshot_once() {
     for (neighbour_bytes, key) in [(100_000, b"m/a"), (100_000, b"m/z"), (10, b"m/z")] {
         let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
         map.pairs.put(b"m/m", &vec![7; neighbour_bytes], 0).unwrap();

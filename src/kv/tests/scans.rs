@@ -1,4 +1,4 @@
-//! Pages: their edges, their order, their end.
+//! Scans: range bounds, key order, and page limits.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn range(start: &str, end: Option<&str>) -> Keys {
 }
 
 #[test]
-fn a_scan_finds_its_keys_in_order() {
+fn a_scan_returns_the_keys_of_its_range_in_order() {
     let map = filled();
     let check = |keys: Keys, after: Option<&str>, limit: u32, expected: &[&str], more: bool| {
         let page = map.scan(&Scan { keys, after: after.map(bytes), limit }).unwrap();
@@ -54,13 +54,13 @@ fn a_scan_finds_its_keys_in_order() {
     check(range("ab", Some("b")), None, 3, &["ab", "abc", "ac"], false);
     check(range("ab", Some("b\u{0}")), Some("ac"), 9, &["b"], false);
     check(range("aa", Some("aa")), None, 9, &[], false);
-    check(range("c", Some("a")), None, 9, &[], false); // upside down
+    check(range("c", Some("a")), None, 9, &[], false); // the end is before the start
     check(range("b", None), None, 9, &["b", "b\u{0}", "c"], false);
     check(range("", Some("")), None, 9, &[], false);
 }
 
 #[test]
-fn pages_are_bounded_in_bytes_and_each_makes_progress() {
+fn scan_pages_are_bounded_in_bytes_and_hold_at_least_one_pair() {
     let mut log = Log::new(Limits::default());
     let value = "v".repeat(400 * 1024);
     for key in ["a", "b", "c", "d", "e"] {
@@ -82,7 +82,7 @@ fn pages_are_bounded_in_bytes_and_each_makes_progress() {
 }
 
 #[test]
-fn pages_are_bounded_in_pairs() {
+fn scan_pages_are_bounded_in_their_number_of_pairs() {
     let mut map = StateMachine::new(Limits::default());
     for number in 0..u64::from(PAGE_PAIRS) + 1 {
         map.pairs.put(&number.to_be_bytes(), &[], 1).unwrap();

@@ -1,9 +1,9 @@
-//! Exactly once: numbers, acknowledgements, the window, and whose a session is.
+//! Exactly-once execution: sequence numbers, acknowledgements, the window, and session ownership.
 
 use super::*;
 
 #[test]
-fn a_session_is_named_by_its_entry() {
+fn a_session_id_is_the_log_index_of_the_entry_that_opened_the_session() {
     let mut log = Log::new(SMALL_LIMITS);
     log.map.skip(Position::new(1, 1));
     assert_eq!(log.open(0, ALICE), SessionId(2));
@@ -12,7 +12,7 @@ fn a_session_is_named_by_its_entry() {
 }
 
 #[test]
-fn a_request_that_arrives_twice_counts_once() {
+fn a_duplicate_write_is_executed_once_and_gets_the_cached_reply() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let reply = Reply::Append { version: 2, length: 1 };
@@ -21,9 +21,9 @@ fn a_request_that_arrives_twice_counts_once() {
     assert_eq!(log.value("a"), Some(b"x".to_vec()));
 }
 
-/// Two clients number in one session: a copied process, or one that outlived the log it numbered in.
+/// Two clients share one session: a cloned process, or a client that outlived its cluster's log.
 #[test]
-fn another_command_under_an_executed_number_is_refused_and_changes_nothing() {
+fn a_different_command_with_an_executed_sequence_number_is_refused_and_changes_nothing() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let others =
@@ -38,7 +38,7 @@ fn another_command_under_an_executed_number_is_refused_and_changes_nothing() {
         );
     }
     assert_eq!(log.run(0, session, (1, 1), append("a", "x")), duplicate(2, reply));
-    // Snapshots hold replies without their commands, as they always have.
+    // Snapshots keep replies without their fingerprints.
     let (digest, content) = (log.map.digest().unwrap(), whole(&log.map.image()));
     log.map = restore(&content, 100).unwrap();
     assert_eq!(log.map.digest().unwrap(), digest);
@@ -73,7 +73,7 @@ fn each_bit_and_each_position_of_a_value_counts_in_its_fingerprint() {
 }
 
 #[test]
-fn acknowledged_replies_that_are_still_in_memory_are_no_state() {
+fn acknowledged_replies_still_in_memory_are_neither_counted_nor_snapshotted() {
     let mut log = Log::new(Limits::default());
     let session = log.open(0, ALICE);
     for sequence in 1..200_u64 {
@@ -88,7 +88,7 @@ fn acknowledged_replies_that_are_still_in_memory_are_no_state() {
 }
 
 #[test]
-fn requests_in_flight_may_arrive_in_any_order() {
+fn writes_within_the_session_window_are_executed_in_any_order_of_arrival() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     for (sequence, text) in [(3, "c"), (1, "a"), (4, "d"), (2, "b")] {
@@ -103,38 +103,38 @@ fn requests_in_flight_may_arrive_in_any_order() {
 }
 
 #[test]
-fn a_settled_number_is_refused_and_never_run() {
+fn a_write_with_an_acknowledged_sequence_number_is_refused() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(0, session, (1, 1), append("k", "a"));
     log.run(0, session, (2, 2), append("k", "b"));
-    let settled = refused(SessionError::BelowAcknowledged { acked_below: 2 });
-    assert_eq!(log.run(0, session, (1, 1), append("k", "a")), settled);
+    let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 2 });
+    assert_eq!(log.run(0, session, (1, 1), append("k", "a")), acknowledged);
     assert_eq!(log.value("k"), Some(b"ab".to_vec()));
     assert!(matches!(log.run(0, session, (2, 2), append("k", "b")), Outcome::Duplicate { .. }));
 }
 
 #[test]
-fn a_number_that_was_skipped_is_settled_with_the_rest() {
+fn a_skipped_sequence_number_is_refused_once_a_later_acknowledgement_covers_it() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     log.run(0, session, (3, 3), append("k", "c"));
-    let settled = refused(SessionError::BelowAcknowledged { acked_below: 3 });
-    assert_eq!(log.run(0, session, (2, 1), append("k", "b")), settled);
+    let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 3 });
+    assert_eq!(log.run(0, session, (2, 1), append("k", "b")), acknowledged);
     assert_eq!(log.value("k"), Some(b"c".to_vec()));
 }
 
 #[test]
-fn numbers_begin_at_one() {
+fn session_sequence_numbers_start_at_one() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
-    let settled = refused(SessionError::BelowAcknowledged { acked_below: 1 });
-    assert_eq!(log.run(0, session, (0, 0), append("k", "a")), settled);
+    let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 1 });
+    assert_eq!(log.run(0, session, (0, 0), append("k", "a")), acknowledged);
     assert!(matches!(log.run(0, session, (1, 0), append("k", "a")), Outcome::Executed { .. }));
 }
 
 #[test]
-fn acknowledging_only_rises_and_frees_replies() {
+fn a_sessions_acknowledgement_never_decreases_and_frees_cached_replies() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     (1..=4).for_each(|sequence| {
@@ -143,16 +143,16 @@ fn acknowledging_only_rises_and_frees_replies() {
     assert_eq!(log.map.replies_len(), 4);
     log.run(0, session, (5, 4), append("k", "x"));
     assert_eq!(log.map.replies_len(), 2);
-    // An older message, late: it takes nothing back.
+    // A late, older request does not lower the acknowledgement.
     assert!(matches!(log.run(0, session, (5, 1), append("k", "x")), Outcome::Duplicate { .. }));
-    let settled = refused(SessionError::BelowAcknowledged { acked_below: 4 });
-    assert_eq!(log.run(0, session, (3, 1), append("k", "x")), settled);
+    let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 4 });
+    assert_eq!(log.run(0, session, (3, 1), append("k", "x")), acknowledged);
     log.close(0, ALICE, session);
     assert_eq!(log.map.replies_len(), 0);
 }
 
 #[test]
-fn an_acknowledgement_counts_before_its_own_request() {
+fn the_acknowledgement_in_a_write_takes_effect_before_the_write_is_checked() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     (1..=4).for_each(|sequence| {
@@ -160,14 +160,14 @@ fn an_acknowledgement_counts_before_its_own_request() {
     });
     // The window has moved with the acknowledgement that this very request carries.
     assert!(matches!(log.run(0, session, (5, 2), append("k", "x")), Outcome::Executed { .. }));
-    // One that acknowledges itself is refused by its own word.
-    let settled = refused(SessionError::BelowAcknowledged { acked_below: 10 });
-    assert_eq!(log.run(0, session, (6, 10), append("k", "x")), settled);
+    // A request that acknowledges its own sequence number is refused.
+    let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: 10 });
+    assert_eq!(log.run(0, session, (6, 10), append("k", "x")), acknowledged);
     assert_eq!(log.map.replies_len(), 0);
 }
 
 #[test]
-fn the_window_ends_where_it_says() {
+fn a_sequence_number_beyond_the_session_window_is_refused() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     assert!(matches!(log.run(0, session, (4, 1), put("a", "x")), Outcome::Executed { .. }));
@@ -180,24 +180,24 @@ fn the_window_ends_where_it_says() {
 }
 
 #[test]
-fn the_highest_numbers_do_not_overflow() {
+fn the_maximum_sequence_number_does_not_overflow() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let last = (u64::MAX, u64::MAX);
     assert_eq!(log.run(0, session, last, put("a", "x")), executed(2, Reply::Put { version: 2 }));
     assert_eq!(log.run(0, session, last, put("a", "x")), duplicate(2, Reply::Put { version: 2 }));
-    let settled = refused(SessionError::BelowAcknowledged { acked_below: u64::MAX });
-    assert_eq!(log.run(0, session, (u64::MAX - 1, 1), put("a", "x")), settled);
+    let acknowledged = refused(SessionError::BelowAcknowledged { acked_below: u64::MAX });
+    assert_eq!(log.run(0, session, (u64::MAX - 1, 1), put("a", "x")), acknowledged);
 }
 
 #[test]
-fn a_session_is_its_owners() {
+fn a_session_refuses_requests_from_a_client_other_than_its_owner() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, BOB);
     assert_eq!(log.run(500, session, (1, 1), put("a", "x")), refused(SessionError::NotOwner));
     assert_eq!(log.close(500, ALICE, session), refused(SessionError::NotOwner));
     assert_eq!(log.value("a"), None);
-    // Nor does another's request keep it alive, or acknowledge anything in it.
+    // Another client's request neither keeps the session alive nor acknowledges a reply.
     log.run(999, session, (9, 9), put("a", "x"));
     let command = put("a", "bob");
     let request = |sequence| Request::Write {
@@ -210,7 +210,7 @@ fn a_session_is_its_owners() {
 }
 
 #[test]
-fn what_is_not_there_is_refused() {
+fn requests_in_an_unknown_or_closed_session_are_refused() {
     let mut log = Log::new(SMALL_LIMITS);
     let gone = refused(SessionError::SessionExpired);
     assert_eq!(log.run(0, SessionId(0), (1, 1), put("a", "x")), gone);
@@ -223,7 +223,7 @@ fn what_is_not_there_is_refused() {
 }
 
 #[test]
-fn sessions_number_on_their_own() {
+fn sequence_numbers_of_different_sessions_are_independent() {
     let mut log = Log::new(SMALL_LIMITS);
     let (one, two) = (log.open(0, ALICE), log.open(0, ALICE));
     log.run(0, one, (1, 1), append("k", "a"));
@@ -232,7 +232,7 @@ fn sessions_number_on_their_own() {
 }
 
 #[test]
-fn a_full_table_refuses_and_evicts_nobody() {
+fn a_full_session_table_refuses_new_sessions_and_evicts_no_session() {
     let mut log = Log::new(SMALL_LIMITS);
     let sessions: Vec<_> = (0..4).map(|_| log.open(0, ALICE)).collect();
     assert_eq!(log.apply(999, Request::Open { owner: BOB }), Outcome::TableFull);
@@ -240,14 +240,14 @@ fn a_full_table_refuses_and_evicts_nobody() {
     log.close(999, ALICE, sessions[1]);
     log.open(999, BOB);
     assert_eq!(log.apply(999, Request::Open { owner: BOB }), Outcome::TableFull);
-    // Two have gone by now; the one that was used, and Bob's, have not.
+    // Two sessions have expired by now. The session that was used, and Bob's, have not.
     log.open(1_000, BOB);
     log.open(1_000, BOB);
     assert_eq!(log.apply(1_000, Request::Open { owner: BOB }), Outcome::TableFull);
 }
 
 #[test]
-fn a_burst_leaves_a_session_as_small_as_before() {
+fn a_session_releases_its_reply_memory_once_a_burst_of_writes_is_acknowledged() {
     let mut log = Log::new(Limits { window: 1_024, ..SMALL_LIMITS });
     let session = log.open(0, ALICE);
     (1..=1_024).for_each(|sequence| {

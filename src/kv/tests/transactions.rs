@@ -1,4 +1,4 @@
-//! Transactions: all or nothing, once, within their bounds, and kept in a snapshot.
+//! Transactions: atomicity, exactly-once execution, limits, and snapshots.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ impl Log {
         self.close(0, ALICE, session);
         match outcome {
             Outcome::Transacted { result, .. } => result,
-            other => panic!("not carried out: {other:?}"),
+            other => panic!("not executed: {other:?}"),
         }
     }
 }
@@ -27,7 +27,7 @@ fn undone(step: usize, why: AbortReason) -> Result<Transacted, Aborted> {
 }
 
 #[test]
-fn each_step_sees_those_before_it() {
+fn each_transaction_step_sees_the_effects_of_earlier_steps() {
     let mut log = Log::new(SMALL_LIMITS);
     let steps =
         Transaction::new().put("a", "1").append("a", "2").add("a", 3).put("b", "x").delete("b").delete("c");
@@ -37,7 +37,7 @@ fn each_step_sees_those_before_it() {
 }
 
 #[test]
-fn a_step_that_fails_takes_all_others_back() {
+fn a_failing_step_rolls_back_the_whole_transaction() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("word", "x"));
     log.once(put("full", &i64::MAX.to_string()));
@@ -61,7 +61,7 @@ fn a_step_that_fails_takes_all_others_back() {
 }
 
 #[test]
-fn conditions_say_what_they_found() {
+fn an_unmet_condition_reports_the_version_or_count_it_found() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a1", "x"));
     log.once(put("a2", "y"));
@@ -87,7 +87,7 @@ fn conditions_say_what_they_found() {
 }
 
 #[test]
-fn pushed_keys_rise_and_clearings_are_counted() {
+fn pushed_keys_ascend_and_a_clear_returns_the_number_of_removed_keys() {
     let mut log = Log::new(Limits { key_bytes: 32, ..SMALL_LIMITS });
     assert_eq!(log.transact(Transaction::new().push("q/", "one").push("q/", "two")), done(2, 0));
     assert_eq!(log.transact(Transaction::new().push("q/", "three")), done(5, 0));
@@ -105,7 +105,7 @@ fn pushed_keys_rise_and_clearings_are_counted() {
 }
 
 #[test]
-fn a_transaction_that_arrives_twice_counts_once_also_after_a_restore() {
+fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
     let mut log = Log::new(SMALL_LIMITS);
     let session = log.open(0, ALICE);
     let add = |sequence| transact(session, (sequence, 1), Transaction::new().add("n", 1));
@@ -126,10 +126,10 @@ fn a_transaction_that_arrives_twice_counts_once_also_after_a_restore() {
     assert_eq!(restored.value("n"), Some(b"1".to_vec()));
 }
 
-/// Members of 0.1.0 read version 1 alone, and get nothing else before the first transaction. An entry
-/// switches, not a member's version: logcabin#125, rabbitmq/ra#60, databend#19794.
+/// Members of 0.1.0 read only version 1. A log entry switches the format, not a member's release: logcabin#125, rabbitmq/ra#60,
+/// databend#19794.
 #[test]
-fn the_content_has_its_second_version_from_the_first_transaction_on() {
+fn snapshots_switch_to_format_version_2_at_the_first_transaction() {
     let mut log = Log::new(SMALL_LIMITS);
     log.once(put("a", "x"));
     assert_eq!(whole(&log.map.image())[0], 1);
@@ -142,7 +142,7 @@ fn the_content_has_its_second_version_from_the_first_transaction_on() {
 }
 
 #[test]
-fn every_result_is_read_back() {
+fn every_transaction_result_round_trips_through_the_session_cache() {
     let reasons = [
         AbortReason::NoNumber,
         AbortReason::Overflow,
@@ -170,7 +170,7 @@ fn every_result_is_read_back() {
 }
 
 #[test]
-fn transactions_have_bounds() {
+fn transactions_over_the_limits_on_parts_bytes_or_counted_pairs_are_refused() {
     let many = |parts: usize| (0..parts).fold(Transaction::new(), |transaction, _| transaction.add("n", 1));
     assert_eq!(many(1_024).check(&Limits::default()), Ok(()));
     assert_eq!(many(1_025).check(&Limits::default()), Err(TransactionError::Parts { found: 1_025 }));
@@ -205,9 +205,9 @@ fn transactions_have_bounds() {
     assert_eq!(log.transact(clear()), done(version, 1_024));
 }
 
-/// What is longest beside its keys and values still fits into an entry.
+/// The transactions with the most encoding overhead still fit into an entry.
 #[test]
-fn what_the_limits_allow_can_be_proposed() {
+fn every_transaction_within_the_limits_fits_into_a_proposal() {
     let key = "k".repeat(SMALL_LIMITS.key_bytes as usize);
     let start = Bytes::from(key.clone());
     let count = Condition::Count {
@@ -235,7 +235,7 @@ fn what_the_limits_allow_can_be_proposed() {
 }
 
 #[test]
-fn reads_of_one_state_keep_to_their_conditions_and_bounds() {
+fn a_conditional_read_enforces_its_conditions_and_its_size_limit() {
     let mut log = Log::new(Limits::default());
     log.once(put("a", "x"));
     let keys = |keys: &[&str]| Wanted::Keys(keys.iter().map(|key| WantedKey(bytes(key))).collect());
@@ -266,7 +266,7 @@ fn reads_of_one_state_keep_to_their_conditions_and_bounds() {
 }
 
 #[test]
-fn pairs_that_were_stored_together_come_back_from_a_snapshot() {
+fn many_pairs_stored_by_one_transaction_round_trip_through_a_snapshot() {
     let mut log = Log::new(Limits::default());
     let many = (0..1_000).fold(Transaction::new(), |all, number| all.put(format!("{number}"), ""));
     assert_eq!(log.transact(many), done(2, 0));
@@ -279,7 +279,7 @@ fn seconds(seconds: u64) -> Duration {
 }
 
 #[test]
-fn a_key_goes_when_its_life_is_over_and_not_before() {
+fn a_key_expires_exactly_at_the_end_of_its_ttl() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put("b", "y"));
     assert_eq!(log.map.next_key_expiry(), Some(LogTime(2_000)));
@@ -291,7 +291,7 @@ fn a_key_goes_when_its_life_is_over_and_not_before() {
 }
 
 #[test]
-fn a_life_is_changed_by_a_touch_and_by_a_put_and_not_by_an_addition() {
+fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "1", seconds(2)).add_for("n", 1, seconds(2)));
     let version = log.version("a");
@@ -310,13 +310,13 @@ fn a_life_is_changed_by_a_touch_and_by_a_put_and_not_by_an_addition() {
     log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("n")), (Some(b"1".to_vec()), None));
     log.once(put("a", "2"));
-    assert_eq!(log.map.next_key_expiry(), None, "a put is for ever");
+    assert_eq!(log.map.next_key_expiry(), None, "a put clears the TTL");
     let _done = log.transact(Transaction::new().put_for("a", "3", seconds(1)).keep("a"));
     assert_eq!(log.map.next_key_expiry(), None);
 }
 
 #[test]
-fn a_snapshot_keeps_lives_and_none_without_its_key() {
+fn a_snapshot_keeps_ttls_and_is_rejected_if_a_ttl_has_no_key() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put_for("b", "y", seconds(3)));
     let content = whole(&log.map.image());
@@ -337,9 +337,9 @@ fn a_snapshot_keeps_lives_and_none_without_its_key() {
     }
 }
 
-/// etcd#9360: what expires together holds up all other writes.
+/// etcd#9360: keys that expire together held up all other writes.
 #[test]
-fn many_lives_that_end_at_once_end_in_several_entries() {
+fn many_keys_that_expire_at_once_are_removed_over_several_entries() {
     let mut log = Log::new(Limits::default());
     for part in 0..3 {
         let many =

@@ -1,14 +1,14 @@
-//! Writes read from their entries: what [`Proposal::decode`] reads and refuses, byte for byte.
+//! The zero-copy decoder of writes accepts and rejects exactly the bytes that [`Proposal::decode`] does.
 
 use super::*;
 use crate::kv::operation::WriteRef;
 
-/// Around every length that a number may have.
+/// The numbers at each boundary of the variable-length encoding.
 const NUMBERS: [u64; 8] = [0, 250, 251, 0xFFFF, 0x1_0000, 0xFFFF_FFFF, 0x1_0000_0000, u64::MAX];
 
 const ROOMY_LIMITS: Limits = Limits { key_bytes: 64, value_bytes: 64, ..SMALL_LIMITS };
 
-/// Both readers say the same of these bytes.
+/// Asserts that the zero-copy decoder and serde agree on these bytes.
 fn check(bytes: &[u8]) {
     let expected = Proposal::decode(bytes, &ROOMY_LIMITS).ok().filter(|it| it.request.id().is_some());
     let read = WriteRef::read_proposal(bytes, &ROOMY_LIMITS);
@@ -60,7 +60,7 @@ fn transactions() -> [Transaction; 6] {
 }
 
 #[test]
-fn every_write_is_read_and_nothing_else() {
+fn the_zero_copy_decoder_accepts_every_write_and_no_other_request() {
     for bytes in writes() {
         assert!(WriteRef::read_proposal(&bytes, &ROOMY_LIMITS).is_some(), "{bytes:?}");
         check(&bytes);
@@ -72,7 +72,7 @@ fn every_write_is_read_and_nothing_else() {
 }
 
 #[test]
-fn both_readers_refuse_the_same_bytes() {
+fn the_zero_copy_and_serde_decoders_reject_the_same_bytes() {
     for bytes in writes() {
         (0..bytes.len()).for_each(|cut| check(&bytes[..cut]));
         check(&[&bytes[..], &[0]].concat());
@@ -90,7 +90,7 @@ fn both_readers_refuse_the_same_bytes() {
 }
 
 #[test]
-fn a_write_over_the_limit_is_refused_by_both() {
+fn an_oversized_write_is_rejected_by_the_zero_copy_and_serde_decoders() {
     let value = Bytes::from(vec![1; ROOMY_LIMITS.proposal_bytes()]);
     let write = Write {
         id: RequestId { session: SessionId(1), sequence: 1, acked_below: 1 },
@@ -104,7 +104,7 @@ fn a_write_over_the_limit_is_refused_by_both() {
 }
 
 #[test]
-fn a_list_of_too_many_parts_is_refused_by_both() {
+fn a_transaction_with_too_many_steps_is_rejected_by_the_zero_copy_and_serde_decoders() {
     for steps in [PARTS_MAX, PARTS_MAX + 1] {
         let transaction = (0..steps).fold(Transaction::new(), |all, _| all.delete("k"));
         let (mut out, limits) = (Vec::new(), Limits::default());
@@ -118,7 +118,7 @@ fn a_list_of_too_many_parts_is_refused_by_both() {
 }
 
 #[test]
-fn an_entry_does_what_its_proposal_does() {
+fn applying_an_encoded_entry_equals_applying_its_decoded_proposal() {
     let (mut one, mut other) = (Log::new(SMALL_LIMITS), Log::new(SMALL_LIMITS));
     let session = one.open(0, ALICE);
     assert_eq!(other.open(0, ALICE), session);

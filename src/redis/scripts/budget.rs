@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_thread_that_does_not_run_spends_nothing() {
+    fn a_sleeping_thread_spends_none_of_a_scripts_cpu_time_budget() {
         let time = Duration::from_millis(200);
         let budget = ScriptBudget::new(time);
         std::thread::sleep(2 * time);
