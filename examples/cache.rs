@@ -1,6 +1,6 @@
-//! A cache whose entries go by themselves.
+//! A cache whose entries expire.
 //!
-//! Beside `raftmap serve`: `cargo run --example cache`, or with a member's address behind it.
+//! Beside `raftmap serve`: `cargo run --example cache`, or with a member's address as its argument.
 
 #![allow(clippy::print_stdout, reason = "an example prints")]
 

@@ -1,6 +1,6 @@
-//! Configuration that is followed.
+//! Configuration that every process mirrors.
 //!
-//! Beside `raftmap serve`: `cargo run --example config`, or with a member's address behind it.
+//! Beside `raftmap serve`: `cargo run --example config`, or with a member's address as its argument.
 
 #![allow(clippy::print_stdout, reason = "an example prints")]
 

@@ -1,6 +1,6 @@
 //! Service discovery: each process registers itself and follows the others.
 //!
-//! Beside `raftmap serve`: `cargo run --example discovery`, or with a member's address behind it.
+//! Beside `raftmap serve`: `cargo run --example discovery`, or with a member's address as its argument.
 
 #![allow(clippy::print_stdout, reason = "an example prints")]
 
@@ -11,7 +11,7 @@ use std::time::Duration;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let server = std::env::args().nth(1).unwrap_or("127.0.0.1:7238".into());
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
-    // Gone 10 s after this process has died; put there again if an outage was longer.
+    // Expires 10 s after this process dies, and is stored again after a longer outage.
     let _here = map.register("web/a", "10.0.0.7:80", Duration::from_secs(10)).await?;
     let mut web = map.mirror(Keys::prefix("web/")).await?;
     loop {

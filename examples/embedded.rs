@@ -33,8 +33,8 @@ use raftmap::results::{Compared, Scan};
 use raftmap::{Error, Node, NodeConfig, Versioned};
 use tokio::sync::mpsc;
 
-/// How long the program asks for the outcome of a write before it gives the question back to the user.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// How long the program retries a write of unknown outcome before it reports that to the user.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Counters are the keys below this prefix.
 const VIEWS: &str = "views";
 
@@ -56,7 +56,7 @@ async fn main() -> Result<(), Box<dyn AnyError>> {
                 Some(line) => answer(&node, line.trim()).await,
                 None => break,
             },
-            // A node stops by itself rather than put data at risk; so must what stands on it.
+            // A node stops by itself rather than put data at risk; so must the application.
             Some(fault) = node.stopped() => return Err(fault.into()),
         }
     }
@@ -89,7 +89,7 @@ fn lines() -> mpsc::Receiver<String> {
     receiver
 }
 
-/// One command. A call that fails is told and changes nothing else: the next one may succeed.
+/// One command. A failed call is reported and changes nothing else: the next one may succeed.
 async fn answer(node: &Node, line: &str) {
     let answer = match line.split_once(' ').unwrap_or((line, "")) {
         ("view", page) if !page.is_empty() => view(node, page).await,
@@ -109,7 +109,7 @@ async fn answer(node: &Node, line: &str) {
     }
 }
 
-/// Counts one view: reads the counter and swaps it for one more, until nobody came in between.
+/// Counts one view: reads the counter and swaps it for one more, until no other write came in between.
 async fn view(node: &Node, page: &str) -> raftmap::Result<String> {
     let key = format!("{VIEWS}{page}");
     loop {
@@ -123,13 +123,13 @@ async fn view(node: &Node, page: &str) -> raftmap::Result<String> {
     }
 }
 
-/// A write whose outcome is unknown is asked for again under its own number, so it counts once. To send the
+/// A write whose outcome is unknown is retried with its sequence number, so it counts once. To send the
 /// swap again as a new request would find its own first attempt in the way and count twice.
 async fn settle(result: raftmap::Result<Compared>) -> raftmap::Result<Compared> {
     match result {
         Err(Error::Unknown(pending)) => {
             println!("no answer yet, asking again");
-            pending.resolve(PATIENCE).await?.compared()
+            pending.resolve(RESOLVE_TIMEOUT).await?.compared()
         }
         settled => settled,
     }

@@ -1,6 +1,6 @@
 //! A job under a lock.
 //!
-//! Beside `raftmap serve`: `cargo run --example lock`, or with a member's address behind it.
+//! Beside `raftmap serve`: `cargo run --example lock`, or with a member's address as its argument.
 
 #![allow(clippy::print_stdout, reason = "an example prints")]
 
@@ -16,7 +16,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let work = async { format!("written under token {}", lock.token()) };
     tokio::select! {
         report = work => {
-            // Stored only if the lock is still held at that place in the log.
+            // Stored only if the lock is still held at that log index.
             let store = Transaction::new().when(lock.held()).put("report", report);
             println!("{:?}", map.commit(store).await?);
         }

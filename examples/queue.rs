@@ -1,6 +1,6 @@
 //! A job queue. A dead worker's job is given to another worker, and each job is finished exactly once.
 //!
-//! Beside `raftmap serve`: `cargo run --example queue`, or with a member's address behind it. Each process submits three jobs
+//! Beside `raftmap serve`: `cargo run --example queue`, or with a member's address as its argument. Each process submits three jobs
 //! and then works, so start several, and kill one.
 
 #![allow(clippy::print_stdout, reason = "an example prints")]

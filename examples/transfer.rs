@@ -1,6 +1,6 @@
 //! Money from one key to another; `raftmap put alice 100` gives her some.
 //!
-//! Beside `raftmap serve`: `cargo run --example transfer`, or with a member's address behind it.
+//! Beside `raftmap serve`: `cargo run --example transfer`, or with a member's address as its argument.
 
 #![allow(clippy::print_stdout, reason = "an example prints")]
 

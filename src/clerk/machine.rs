@@ -308,8 +308,8 @@ impl ClientMachine {
     /// Starts a transaction that renews TTLs. It gets the next free sequence number ahead of all waiting writes, and is exempt
     /// from the limit on calls: a backlog of writes must not cost the client its locks.
     pub fn renew(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
-        let what = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
-        self.insert(now, Call::new(what, deadline).urgent())
+        let kind = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
+        self.insert(now, Call::new(kind, deadline).urgent())
     }
 
     /// Starts a query about the cluster, or an admin request.
@@ -350,15 +350,15 @@ impl ClientMachine {
         self.pump();
     }
 
-    fn begin(&mut self, now: Duration, deadline: Duration, what: CallKind) -> CallId {
-        self.insert(now, Call::new(what, deadline))
+    fn begin(&mut self, now: Duration, deadline: Duration, kind: CallKind) -> CallId {
+        self.insert(now, Call::new(kind, deadline))
     }
 
     fn insert(&mut self, now: Duration, call: Call) -> CallId {
         self.pass_to(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
-        if self.is_read_only && call.what.changes_map() {
+        if self.is_read_only && call.kind.changes_map() {
             self.outputs.push(Output::Finish(id, CallOutcome::ReadOnly));
             return id;
         }
@@ -378,10 +378,10 @@ impl ClientMachine {
         for request in &call.attempts {
             self.requests.remove(request);
         }
-        if let CallKind::Write { number: Some(number), .. } = call.what {
+        if let CallKind::Write { number: Some(number), .. } = call.kind {
             self.numbers.resolved(number);
         }
-        self.holders.ended(&call.what);
+        self.holders.ended(&call.kind);
     }
 
     fn finish(&mut self, id: CallId, ending: CallOutcome) {
@@ -504,10 +504,10 @@ impl ClientMachine {
         call.is_bound |= !is_unidentified;
         call.sent(request, &body);
         let body = turns::in_turn(body, call.turn.filter(|_| is_since_0_4));
-        self.holders.asked(&call.what, request);
+        self.holders.asked(&call.kind, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
-        let at = self.now + call.what.wait();
+        let at = self.now + call.kind.wait();
         self.calls.set_state(id, CallState::Sent { server, at, check: self.first_check(at) });
         if at == self.now {
             self.servers.asked(self.now, server);
@@ -517,7 +517,7 @@ impl ClientMachine {
 
     /// The request for this call. `None`: the call waits for a sequence number, or has ended.
     fn question(&mut self, id: CallId) -> Option<Ask> {
-        match &self.calls.get(id)?.what {
+        match &self.calls.get(id)?.kind {
             CallKind::Write { .. } => self.numbered_write(id),
             CallKind::Read { query, .. } => Some(Ask::Read(query.clone())),
             CallKind::ReadAt { query, at_least, .. } => {

@@ -66,8 +66,10 @@ pub(super) enum JobState {
     Running,
     /// Why the job stopped, such as a task's final failure, and the program's error output.
     Failed {
-        what: String,
-        said: String,
+        #[serde(rename = "what")]
+        reason: String,
+        #[serde(rename = "said")]
+        error_output: String,
     },
     /// All results have their final names. Records the number of program failures, and of reassigned map and reduce tasks.
     Done {
@@ -105,8 +107,8 @@ pub(super) struct Task {
     /// The worker on which the task last failed, and the program's error output there.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub(super) failed_by: String,
-    #[serde(default, skip_serializing_if = "String::is_empty")]
-    pub(super) said: String,
+    #[serde(rename = "said", default, skip_serializing_if = "String::is_empty")]
+    pub(super) error_output: String,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -161,8 +163,8 @@ impl Task {
     }
 
     /// The state after the program failed on worker `by`: waiting again, unless another worker has claimed the task since.
-    pub(super) fn failed(&self, by: &str, round: u32, said: String) -> Self {
-        Self { failed: self.failures(round) + 1, round, failed_by: by.into(), said, ..self.freed(by) }
+    pub(super) fn failed(&self, by: &str, round: u32, error_output: String) -> Self {
+        Self { failed: self.failures(round) + 1, round, failed_by: by.into(), error_output, ..self.freed(by) }
     }
 
     /// The state after worker `by` releases the task.
@@ -289,7 +291,7 @@ mod tests {
             files: 1,
             names: "00".into(),
         };
-        let state = JobState::Failed { what: "map 3 (x) failed".into(), said: "no".into() };
+        let state = JobState::Failed { reason: "map 3 (x) failed".into(), error_output: "no".into() };
         let job = JobRecord {
             format: 1,
             state,

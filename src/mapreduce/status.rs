@@ -61,7 +61,7 @@ impl Progress {
     pub(super) fn new(name: &str, record: &JobRecord, maps: Tally, reduces: Tally) -> Self {
         let stage = match &record.state {
             JobState::Running => Stage::Running,
-            JobState::Failed { what, said } => Stage::Failed(format!("{what}: {said}")),
+            JobState::Failed { reason, error_output } => Stage::Failed(format!("{reason}: {error_output}")),
             JobState::Done { .. } => Stage::Done,
         };
         let (name, out) = (name.into(), record.parameters.out.clone());

@@ -87,8 +87,8 @@ async fn go_on(
         if record.state == JobState::Running {
             // Fail the job first, so that workers running the old command leave.
             let state = JobState::Failed {
-                what: "another process runs this job with a different command".into(),
-                said: difference,
+                reason: "another process runs this job with a different command".into(),
+                error_output: difference,
             };
             store.swap(key, version, &JobRecord { state, ..record }).await?;
             return Ok(None);

@@ -141,8 +141,8 @@ impl Worker {
             match &self.record.state {
                 JobState::Running => {}
                 JobState::Done { .. } => return Ok(()),
-                JobState::Failed { what, said } => {
-                    return Err(Error::Failed { what: what.clone(), said: said.clone() });
+                JobState::Failed { reason, error_output } => {
+                    return Err(Error::Failed { what: reason.clone(), said: error_output.clone() });
                 }
             }
             if self.workers.is_stopped() {
@@ -266,7 +266,7 @@ impl Worker {
             };
             let (id, version, task) = (TaskId { kind, number }, known.version, known.task.clone());
             if task.failures(self.record.round) >= TRIES {
-                return self.fail(id, task.said).await;
+                return self.fail(id, task.error_output).await;
             }
             self.taken += 1;
             let by = format!("{}/{}", self.worker_name, self.taken);
@@ -331,7 +331,8 @@ impl Worker {
         let concluded = match result {
             Ok(()) => {
                 let state = TaskState::Done { by: by.clone(), attempt: number };
-                let done = |task: &Task| Task { state: state.clone(), said: String::new(), ..task.clone() };
+                let done =
+                    |task: &Task| Task { state: state.clone(), error_output: String::new(), ..task.clone() };
                 let counts = self.change(id, done).await?;
                 let (paths, reducers) = (self.paths.clone(), self.record.parameters.reducers);
                 blocking(move || {
@@ -343,8 +344,8 @@ impl Worker {
                 })
                 .await
             }
-            Err(AttemptFailure::Program(said)) => {
-                self.change(id, |task| task.failed(&by, round, said.clone())).await.map(|_| ())
+            Err(AttemptFailure::Program(error_output)) => {
+                self.change(id, |task| task.failed(&by, round, error_output.clone())).await.map(|_| ())
             }
             Err(AttemptFailure::Local(error)) => Err(error),
             Err(AttemptFailure::Stopped) => Ok(()),
@@ -429,12 +430,12 @@ impl Worker {
     }
 
     /// Marks the job as failed, which stops all workers.
-    async fn fail(&mut self, id: TaskId, said: String) -> Result<(), Error> {
-        let what = match (id.kind, self.parts.get(id.number as usize)) {
+    async fn fail(&mut self, id: TaskId, error_output: String) -> Result<(), Error> {
+        let reason = match (id.kind, self.parts.get(id.number as usize)) {
             (TaskKind::Map, Some(part)) => format!("{id} ({part}) failed {TRIES} times"),
             _ => format!("{id} failed {TRIES} times"),
         };
-        self.end(JobState::Failed { what, said }).await
+        self.end(JobState::Failed { reason, error_output }).await
     }
 
     /// Once all tasks are done, renames the results to their final names and marks the job as done.

@@ -87,7 +87,7 @@ pub(super) enum CallState {
 
 #[derive(Debug)]
 pub(super) struct Call {
-    pub(super) what: CallKind,
+    pub(super) kind: CallKind,
     deadline: Duration,
     state: CallState,
     /// An attempt may have been executed.
@@ -113,9 +113,9 @@ pub(super) struct Call {
 }
 
 impl Call {
-    pub(super) fn new(what: CallKind, deadline: Duration) -> Self {
+    pub(super) fn new(kind: CallKind, deadline: Duration) -> Self {
         Self {
-            what,
+            kind,
             deadline,
             state: CallState::Ready,
             doubtful: false,
@@ -160,7 +160,7 @@ impl Call {
     }
 
     pub(super) fn is_numbered_write(&self) -> bool {
-        matches!(self.what, CallKind::Write { number: Some(_), .. })
+        matches!(self.kind, CallKind::Write { number: Some(_), .. })
     }
 
     /// Whether this is a write that a server may have executed.
@@ -174,12 +174,12 @@ impl Call {
 
     /// Whether this is an admin request whose caller must learn that it may have taken effect. A joiner just asks again.
     pub(super) fn is_operator_request(&self) -> bool {
-        matches!(&self.what, CallKind::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
+        matches!(&self.kind, CallKind::NodeInfo(Ask::AdminRequest(request)) if !matches!(request, AdminRequest::Join(_)))
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.
     pub(super) fn is_new(&self) -> bool {
-        match &self.what {
+        match &self.kind {
             CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
             CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {
                 matches!(
@@ -194,7 +194,7 @@ impl Call {
     }
 
     pub(super) fn is_in_session(&self) -> bool {
-        self.is_numbered_write() || matches!(self.what, CallKind::Close(_))
+        self.is_numbered_write() || matches!(self.kind, CallKind::Close(_))
     }
 
     /// Sets the fallback outcome, but keeps a stale response: that is better than an error.

@@ -209,7 +209,7 @@ impl ClientMachine {
     fn carry_over(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_write_in_doubt();
-        match &mut call.what {
+        match &mut call.kind {
             CallKind::Write { number, .. } => *number = None,
             CallKind::ReadAt { at_least: index, .. } | CallKind::Stale { seen: index, .. } => {
                 *index = Index(0)
@@ -265,7 +265,7 @@ pub(super) fn confirmed(ask: Ask) -> Ask {
 
 /// Whether a write may depend on versions that were read in the old cluster.
 fn names_versions(call: &Call) -> bool {
-    let CallKind::Write { change, .. } = &call.what else { return false };
+    let CallKind::Write { change, .. } = &call.kind else { return false };
     match change {
         WritePayload::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),
         WritePayload::Transaction(transaction) => transaction.has_conditions(),

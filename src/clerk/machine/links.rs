@@ -9,12 +9,12 @@ use crate::wire::client::Refusal;
 impl ClientMachine {
     /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
     pub(super) fn server_for(&self, id: CallId) -> ServerId {
-        let holder = self.calls.get(id).and_then(|call| self.holders.of(&call.what));
+        let holder = self.calls.get(id).and_then(|call| self.holders.of(&call.kind));
         if let Some(holder) = holder.filter(|holder| self.servers.is_up(*holder)) {
             return holder;
         }
         let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
-        let near = first.and_then(|call| match call.what {
+        let near = first.and_then(|call| match call.kind {
             CallKind::Stale { .. } => self.servers.local(self.now),
             CallKind::ReadAt { first: FirstServer::Nearest, .. } => self.servers.nearest(self.now),
             CallKind::ReadAt { .. }

@@ -43,7 +43,7 @@ impl ClientMachine {
                 call.outcome = call.refused_throughout().map(Box::new);
             }
         }
-        if let CallKind::Write { number, .. } = &mut call.what
+        if let CallKind::Write { number, .. } = &mut call.kind
             && let Some(number) = number.take()
         {
             self.numbers.resolved(number);

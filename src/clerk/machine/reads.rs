@@ -35,7 +35,7 @@ impl ClientMachine {
     /// Starts a read.
     pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
         let is_within = |age| self.read_floor().is_within(age, now);
-        let what = match (&query, reads) {
+        let kind = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != LoadedThrough::Nothing => {
                 let first = if reads == Reads::Newest { FirstServer::Leader } else { FirstServer::Nearest };
@@ -52,7 +52,7 @@ impl ClientMachine {
             }
             (_, Reads::Any) => CallKind::Stale { query, seen: self.seen, behind: Vec::new() },
         };
-        self.begin(now, deadline, what)
+        self.begin(now, deadline, kind)
     }
 
     /// The highest log index known to this client.
@@ -78,7 +78,7 @@ impl ClientMachine {
     /// As [`saw_in_response`](Self::saw_in_response), with what follows if the call is a read.
     pub(super) fn told_of(&mut self, id: CallId, index: Index) {
         self.saw_in_response(index);
-        match self.calls.get(id).map(|call| &call.what) {
+        match self.calls.get(id).map(|call| &call.kind) {
             Some(CallKind::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));
                 // A confirmed read covers all that any client saw before it began, so a higher index came from another log.
@@ -104,7 +104,7 @@ impl ClientMachine {
         if held <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
         }
-        if let CallKind::Stale { behind, .. } = &mut call.what
+        if let CallKind::Stale { behind, .. } = &mut call.kind
             && !behind.contains(&server)
         {
             behind.push(server);
@@ -125,7 +125,7 @@ impl ClientMachine {
 
     /// Tries each connected server once, without waiting for a catch-up. Connections that come up meanwhile serve later reads.
     fn ask_the_connected(&mut self, id: CallId) {
-        let Some(Call { what: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
+        let Some(Call { kind: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
         if self.servers.turn_to_another(self.now, behind) {
             return self.calls.set_state(id, CallState::Ready);
         }
@@ -135,7 +135,7 @@ impl ClientMachine {
 
     /// A stale read that ends with a lagging response has tried every server, so the next one skips the wait.
     pub(super) fn nobody_has_more(&mut self, id: CallId, ending: &CallOutcome) {
-        if let Some(Call { what: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
+        if let Some(Call { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && matches!(ending, CallOutcome::Done(_))
             && self.seen == *seen
         {

@@ -79,13 +79,13 @@ impl ClientMachine {
 
     /// The server could not decode a request. That can only be one of those that version 0.1.0 does not support.
     fn not_understood(&mut self, server: ServerId) {
-        let is_new = |call: &Call| call.is_new() || matches!(call.what, CallKind::NodeInfo(_));
+        let is_new = |call: &Call| call.is_new() || matches!(call.kind, CallKind::NodeInfo(_));
         let new = self.calls.iter().filter(|(_, call)| is_new(call) && call.is_sent_to(server));
         for id in new.map(|(id, _)| id).collect::<Vec<_>>() {
             let (Some(call), older) = (self.calls.get_mut(id), AdminError::Older { ids: Vec::new() }) else {
                 continue;
             };
-            match &call.what {
+            match &call.kind {
                 // Any upgraded member can serve the watch.
                 CallKind::ReadAt { query: Query::WatchRequest(_), .. } => {
                     call.set_back(CallOutcome::NotDone(Refusal::AdminRequest(older)));
@@ -93,7 +93,7 @@ impl ClientMachine {
                     self.pause_longer(id);
                 }
                 CallKind::ReadAt { query, .. } => {
-                    call.what = CallKind::Read { query: query.clone(), begun: self.now };
+                    call.kind = CallKind::Read { query: query.clone(), begun: self.now };
                     self.calls.set_state(id, CallState::Ready);
                 }
                 CallKind::Write { .. }
@@ -125,10 +125,10 @@ impl ClientMachine {
                 sometimes!("a void settled a doubtful write");
                 return self.finish(id, ending);
             }
-            self.holders.answered(&call.what, server, &answer);
+            self.holders.answered(&call.kind, server, &answer);
         }
         let index = answer.index().unwrap_or_default();
-        if let Some(Call { what: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
+        if let Some(Call { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && index < *seen
         {
             return self.look_for_newer(server, id, answer);

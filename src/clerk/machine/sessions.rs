@@ -111,7 +111,7 @@ impl ClientMachine {
     }
 
     pub(super) fn closed(&mut self, id: CallId) {
-        if let Some(Call { what: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
+        if let Some(Call { kind: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
             self.numbers.ended(*session);
         }
         self.finish(id, CallOutcome::Done(Answer::Closed));

@@ -35,7 +35,7 @@ impl ClientMachine {
     /// A refused write gives up a number that holds up later writes, if no attempt with that number can still be executed.
     pub(super) fn give_up_outrun_number(&mut self, id: CallId) {
         if let Some(Call {
-            what: CallKind::Write { number, .. }, doubtful: false, void: None, attempts, ..
+            kind: CallKind::Write { number, .. }, doubtful: false, void: None, attempts, ..
         }) = self.calls.get_mut(id)
             && attempts.is_empty()
             && let Some(outrun) = number.take_if(|number| self.numbers.is_outrun(*number))

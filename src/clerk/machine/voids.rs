@@ -89,7 +89,7 @@ impl ClientMachine {
         refusal: Refusal,
     ) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        match (&mut call.void, &call.what) {
+        match (&mut call.void, &call.kind) {
             (Some(void), _) => void.is_next = !was_void,
             (None, CallKind::Write { change, .. }) if change.void().is_none() => {
                 return self.finish(id, CallOutcome::NotDone(refusal));

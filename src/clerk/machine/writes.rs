@@ -12,7 +12,7 @@ impl ClientMachine {
         let call = self.calls.get_mut(id)?;
         let sends_void = call.void.as_ref().is_some_and(|void| void.is_next)
             && self.servers.is_since_0_3(self.servers.current());
-        let CallKind::Write { number, change } = &mut call.what else { return None };
+        let CallKind::Write { number, change } = &mut call.kind else { return None };
         let Some(drawn) = number.or_else(|| self.numbers.draw(id)) else {
             self.calls.set_state(id, CallState::Blocked);
             return None;
@@ -50,7 +50,7 @@ impl ClientMachine {
     /// session. A doubtful write ends as `Expired`.
     pub(super) fn session_expired(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        match &mut call.what {
+        match &mut call.kind {
             CallKind::Write { number, .. } => {
                 if let Some(number) = number.take() {
                     self.numbers.ended(number.session);

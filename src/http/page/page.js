@@ -66,7 +66,7 @@ const servingNode = (report) => report.nodes.find((node) => node.id === report.n
 const quotaShare = (report) => (isNumber(report.used_bytes) && report.quota_bytes > 0 ? report.used_bytes / report.quota_bytes : null);
 
 /** What is wrong with a member, as the rest of a sentence that begins with its name; null if nothing is. */
-function trouble(node) {
+function problemOf(node) {
   if (isDown(node)) return isNumber(node.silent_s) ? `has been unreachable ${silentSince(node)}` : "is unreachable";
   if (node.error) return "belongs to another cluster";
   if (node.no_space) return "has a full disk";
@@ -95,7 +95,7 @@ function warnings({ tables, memory, no_space: isFull, disk_spare_bytes: spare },
 
 /** Everything that needs attention, one sentence each. */
 function findings(report) {
-  const found = report.nodes.filter(trouble).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${trouble(node)}.`);
+  const found = report.nodes.filter(problemOf).map((node) => `${isNumber(node.id) ? nameOf(node.id) : node.address} ${problemOf(node)}.`);
   for (const node of report.nodes) found.push(...warnings(node, report).map((what) => `${nameOf(node.id)} ${what}.`));
   if (quotaShare(report) > QUOTA_WARN) found.push(`The map uses ${percent(quotaShare(report))} of its quota.`);
   for (const { why } of report.wrong_addresses ?? []) found.push(`Wrong address: ${why}.`);
@@ -105,7 +105,7 @@ function findings(report) {
 }
 
 /** The tone, headline and detail of the worst thing that is true of the cluster. */
-function judge(report, needsAttention) {
+function verdictOf(report, needsAttention) {
   const { tolerates, voters } = report;
   if (report.cluster_ids?.length > 1) {
     return ["bad", "The members belong to different clusters", "They share no writes. Compare their cluster ids below."];
@@ -227,7 +227,7 @@ function qualifierOf(node) {
 function showMember(row, node, report) {
   const part = (selector) => row.querySelector(selector);
   const known = (value, format) => (node.error ? "" : value == null ? NONE : format(value));
-  const isUnsettled = trouble(node) || !isNumber(report.leader);
+  const isUnsettled = problemOf(node) || !isNumber(report.leader);
   row.dataset.tone = isDown(node) || node.error || node.no_space ? "bad" : isUnsettled ? "warn" : "good";
   row.dataset.leads = node === leaderOf(report);
   setText(part(".name"), nameOf(node.id));
@@ -393,7 +393,7 @@ function showReport(report) {
   PLOTS.forEach(showPlot);
   showLegend(report);
   byId("report").hidden = false;
-  showVerdict("live", judge(report, found.length > 0), found);
+  showVerdict("live", verdictOf(report, found.length > 0), found);
 }
 
 function showGone(why) {
