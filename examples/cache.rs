@@ -11,11 +11,11 @@ use std::time::Duration;
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let server = std::env::args().nth(1).unwrap_or("127.0.0.1:7238".into());
     let map = Clerk::connect(&[server.parse()?], &ConnectOptions::default())?;
-    println!("{}", page(&map, "/home").await?);
+    println!("{}", cached_page(&map, "/home").await?);
     Ok(())
 }
 
-async fn page(map: &Clerk, path: &str) -> raftmap::Result<String> {
+async fn cached_page(map: &Clerk, path: &str) -> raftmap::Result<String> {
     let key = format!("pages{path}");
     if let Some(found) = map.get(&key).await? {
         return Ok(String::from_utf8_lossy(&found.value).into_owned());

@@ -42,18 +42,18 @@ const VIEWS: &str = "views";
 async fn main() -> Result<(), Box<dyn AnyError>> {
     let id = std::env::args().nth(1).and_then(|id| id.parse().ok()).filter(|id| (1..=3).contains(id));
     let id: u64 = id.ok_or("usage: cargo run --example embedded -- 1 (or 2, or 3)")?;
-    let node = Node::start(config(id)?).await?;
+    let node = Node::start(member_config(id)?).await?;
     println!("node {id} runs; waiting for a majority");
     while node.wait_ready(Duration::from_secs(5)).await.is_err() {
         println!("still waiting: start another one");
     }
     println!("ready: view PAGE, count PAGE, pages, who");
 
-    let mut lines = lines();
+    let mut lines = stdin_lines();
     loop {
         tokio::select! {
             line = lines.recv() => match line {
-                Some(line) => answer(&node, line.trim()).await,
+                Some(line) => run_command(&node, line.trim()).await,
                 None => break,
             },
             // A node stops by itself rather than put data at risk; so must the application.
@@ -66,7 +66,7 @@ async fn main() -> Result<(), Box<dyn AnyError>> {
 
 /// With `peers` a majority bootstraps by itself, which suits one machine. On several machines set `identity`, and use
 /// `NodeOptions::join` with `admin::init`: see docs/embedding.md.
-fn config(id: u64) -> Result<NodeConfig, Box<dyn AnyError>> {
+fn member_config(id: u64) -> Result<NodeConfig, Box<dyn AnyError>> {
     let address = |id: u64| -> Result<SocketAddr, Box<dyn AnyError>> {
         Ok((Ipv4Addr::LOCALHOST, 7100 + u16::try_from(id)?).into())
     };
@@ -77,7 +77,7 @@ fn config(id: u64) -> Result<NodeConfig, Box<dyn AnyError>> {
 }
 
 /// Standard input, line by line, without blocking the runtime.
-fn lines() -> mpsc::Receiver<String> {
+fn stdin_lines() -> mpsc::Receiver<String> {
     let (sender, receiver) = mpsc::channel(16);
     std::thread::spawn(move || {
         for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -90,11 +90,11 @@ fn lines() -> mpsc::Receiver<String> {
 }
 
 /// One command. A failed call is reported and changes nothing else: the next one may succeed.
-async fn answer(node: &Node, line: &str) {
+async fn run_command(node: &Node, line: &str) {
     let answer = match line.split_once(' ').unwrap_or((line, "")) {
-        ("view", page) if !page.is_empty() => view(node, page).await,
-        ("count", page) if !page.is_empty() => count(node, page).await,
-        ("pages", "") => pages(node).await,
+        ("view", page) if !page.is_empty() => count_view(node, page).await,
+        ("count", page) if !page.is_empty() => read_count(node, page).await,
+        ("pages", "") => list_pages(node).await,
         ("who", "") => {
             Ok(node.leader().map_or("there is no leader".into(), |leader| format!("node {leader} leads")))
         }
@@ -110,13 +110,13 @@ async fn answer(node: &Node, line: &str) {
 }
 
 /// Counts one view: reads the counter and swaps it for one more, until no other write came in between.
-async fn view(node: &Node, page: &str) -> raftmap::Result<String> {
+async fn count_view(node: &Node, page: &str) -> raftmap::Result<String> {
     let key = format!("{VIEWS}{page}");
     loop {
         let found = node.get(&key).await?;
-        let views = number(found.as_ref()) + 1;
+        let views = parse_count(found.as_ref()) + 1;
         let version = found.map_or(0, |found| found.version);
-        match settle(node.compare_and_put(&key, version, views.to_string()).await).await? {
+        match resolve_unknown(node.compare_and_put(&key, version, views.to_string()).await).await? {
             Compared::Swapped { .. } => return Ok(format!("{page}: {views}")),
             Compared::Mismatch { .. } => {}
         }
@@ -125,7 +125,7 @@ async fn view(node: &Node, page: &str) -> raftmap::Result<String> {
 
 /// A write whose outcome is unknown is retried with its sequence number, so it counts once. To send the
 /// swap again as a new request would find its own first attempt in the way and count twice.
-async fn settle(result: raftmap::Result<Compared>) -> raftmap::Result<Compared> {
+async fn resolve_unknown(result: raftmap::Result<Compared>) -> raftmap::Result<Compared> {
     match result {
         Err(Error::Unknown(pending)) => {
             println!("no answer yet, asking again");
@@ -135,12 +135,12 @@ async fn settle(result: raftmap::Result<Compared>) -> raftmap::Result<Compared> 
     }
 }
 
-async fn count(node: &Node, page: &str) -> raftmap::Result<String> {
+async fn read_count(node: &Node, page: &str) -> raftmap::Result<String> {
     let found = node.get(format!("{VIEWS}{page}")).await?;
-    Ok(format!("{page}: {}", number(found.as_ref())))
+    Ok(format!("{page}: {}", parse_count(found.as_ref())))
 }
 
-async fn pages(node: &Node) -> raftmap::Result<String> {
+async fn list_pages(node: &Node) -> raftmap::Result<String> {
     let mut words = Vec::new();
     let mut rest = Some(Scan::prefix(VIEWS));
     while let Some(scan) = rest {
@@ -154,6 +154,6 @@ async fn pages(node: &Node) -> raftmap::Result<String> {
     Ok(words.join("\n"))
 }
 
-fn number(found: Option<&Versioned>) -> u64 {
+fn parse_count(found: Option<&Versioned>) -> u64 {
     found.and_then(|found| std::str::from_utf8(&found.value).ok()?.parse().ok()).unwrap_or(0)
 }

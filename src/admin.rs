@@ -28,10 +28,10 @@ use crate::wire::report::{NodeReport, Readiness};
 /// # Errors
 /// [`Error::NoAnswer`] if the node does not respond within `timeout`. Other errors if it refuses, or there is no usable identity.
 pub async fn status(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeStatus> {
-    as_status(ask(server, options, timeout, Ask::Status).await?)
+    into_status(request_once(server, options, timeout, Ask::Status).await?)
 }
 
-fn as_status(answer: Answer) -> Result<NodeStatus> {
+fn into_status(answer: Answer) -> Result<NodeStatus> {
     match answer {
         Answer::Status(status) => Ok(*status),
         other => Err(Error::Protocol(format!("unexpected response to a status request: {other:?}"))),
@@ -43,7 +43,7 @@ fn as_status(answer: Answer) -> Result<NodeStatus> {
 /// # Errors
 /// As [`status`]; [`Error::Unsupported`] if the node runs version 0.1.0, which does not support this request.
 pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Metrics> {
-    match ask(server, options, timeout, Ask::Metrics).await? {
+    match request_once(server, options, timeout, Ask::Metrics).await? {
         Answer::Metrics(metrics) => Ok(metrics),
         other => Err(Error::Protocol(format!("unexpected response to a metrics request: {other:?}"))),
     }
@@ -54,7 +54,7 @@ pub async fn metrics(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// # Errors
 /// As [`metrics`].
 pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Members> {
-    match ask(server, options, timeout, Ask::Members).await? {
+    match request_once(server, options, timeout, Ask::Members).await? {
         Answer::Members(members) => Ok(*members),
         other => Err(Error::Protocol(format!("unexpected response to a members request: {other:?}"))),
     }
@@ -65,7 +65,7 @@ pub async fn members(server: SocketAddr, options: &ConnectOptions, timeout: Dura
 /// # Errors
 /// As [`metrics`].
 pub async fn node_info(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeInfo> {
-    match ask(server, options, timeout, Ask::NodeInfo).await? {
+    match request_once(server, options, timeout, Ask::NodeInfo).await? {
         Answer::NodeInfo(node_info) => Ok(*node_info),
         other => Err(Error::Protocol(format!("unexpected response to a node info request: {other:?}"))),
     }
@@ -80,7 +80,7 @@ pub async fn cluster_info(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<ClusterInfo> {
-    match ask(server, options, timeout, Ask::ClusterInfo).await? {
+    match request_once(server, options, timeout, Ask::ClusterInfo).await? {
         Answer::ClusterInfo(info) => Ok(info),
         other => Err(Error::Protocol(format!("unexpected response to a cluster info request: {other:?}"))),
     }
@@ -91,33 +91,33 @@ pub async fn cluster_info(
 /// # Errors
 /// As [`status`].
 pub async fn report(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<NodeReport> {
-    report_through(options.endpoint(&[server.into()])?, server, timeout).await
+    report_via_endpoint(options.new_endpoint(&[server.into()])?, server, timeout).await
 }
 
-pub(crate) async fn report_through(
+pub(crate) async fn report_via_endpoint(
     endpoint: ClientEndpoint,
     server: SocketAddr,
     timeout: Duration,
 ) -> Result<NodeReport> {
-    let (report, asked) = ask_parts(endpoint, server, timeout).await;
+    let (report, asked) = request_report_parts(endpoint, server, timeout).await;
     report.ok_or_else(|| asked.err().unwrap_or(Error::NoAnswer { deadline: timeout }))
 }
 
 /// The parts of a report that arrived, and why the others did not.
-async fn ask_parts(
+async fn request_report_parts(
     endpoint: ClientEndpoint,
     server: SocketAddr,
     timeout: Duration,
 ) -> (Option<NodeReport>, Result<()>) {
     let mut report = None;
-    let asked = within(timeout, async {
-        let mut conversation = Conversation::begin(server, endpoint, timeout).await?;
-        let report = report.insert(NodeReport::new(as_status(conversation.ask(Ask::Status).await?)?));
+    let asked = with_timeout(timeout, async {
+        let mut conversation = Conversation::connect(server, endpoint, timeout).await?;
+        let report = report.insert(NodeReport::new(into_status(conversation.request(Ask::Status).await?)?));
         for ask in NodeReport::PARTS {
-            report.add(conversation.ask(ask).await?);
+            report.add(conversation.request(ask).await?);
         }
         if let Some(ask) = report.last_part() {
-            report.add(conversation.ask(ask).await?);
+            report.add(conversation.request(ask).await?);
         }
         Ok(())
     })
@@ -133,12 +133,12 @@ async fn ask_parts(
 pub async fn readiness(server: SocketAddr, options: &ConnectOptions, timeout: Duration) -> Result<Readiness> {
     // A part that was lost must not pass for one that an earlier release lacks.
     let whole_report = || async move {
-        match ask_parts(options.endpoint(&[server.into()])?, server, timeout).await {
+        match request_report_parts(options.new_endpoint(&[server.into()])?, server, timeout).await {
             (Some(report), Ok(()) | Err(Error::Unsupported(_))) => Ok(report),
             (_, asked) => Err(asked.err().unwrap_or(Error::NoAnswer { deadline: timeout })),
         }
     };
-    Clerk::connect(&[server], options)?.readiness_of(whole_report, timeout).await
+    Clerk::connect(&[server], options)?.check_readiness(whole_report, timeout).await
 }
 
 /// The applied index of the node at `server`, and the BLAKE3 digest of its map and sessions at that index. The digest is equal on
@@ -151,18 +151,26 @@ pub async fn digest(
     options: &ConnectOptions,
     timeout: Duration,
 ) -> Result<(u64, [u8; 32])> {
-    match ask(server, options, timeout, Ask::Digest).await? {
+    match request_once(server, options, timeout, Ask::Digest).await? {
         Answer::Digest { applied, digest } => Ok((applied.0, digest)),
         other => Err(Error::Protocol(format!("unexpected response to a digest request: {other:?}"))),
     }
 }
 
-async fn ask(server: SocketAddr, options: &ConnectOptions, timeout: Duration, body: Ask) -> Result<Answer> {
-    let endpoint = options.endpoint(&[server.into()])?;
-    within(timeout, async { Conversation::begin(server, endpoint, timeout).await?.ask(body).await }).await
+async fn request_once(
+    server: SocketAddr,
+    options: &ConnectOptions,
+    timeout: Duration,
+    body: Ask,
+) -> Result<Answer> {
+    let endpoint = options.new_endpoint(&[server.into()])?;
+    with_timeout(timeout, async {
+        Conversation::connect(server, endpoint, timeout).await?.request(body).await
+    })
+    .await
 }
 
-async fn within<T>(timeout: Duration, conversation: impl Future<Output = Result<T>>) -> Result<T> {
+async fn with_timeout<T>(timeout: Duration, conversation: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::select! {
         // The handshake times out at the same moment, but with a different error.
         biased;

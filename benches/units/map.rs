@@ -1,7 +1,7 @@
 //! The map alone: entries applied, keys read, and snapshots on both their ways.
 
 use divan::Bencher;
-use raftmap::kv::{SnapshotDecoder, Scan, StateMachine};
+use raftmap::kv::{Scan, SnapshotDecoder, StateMachine};
 use raftmap_units::{entry, map, next, scattered};
 
 const PAIRS: [u64; 2] = [1_000, 100_000];

@@ -27,7 +27,7 @@ pub(crate) struct Conversation {
 }
 
 impl Conversation {
-    pub(crate) async fn begin(
+    pub(crate) async fn connect(
         server: SocketAddr,
         endpoint: ClientEndpoint,
         timeout: Duration,
@@ -54,7 +54,7 @@ impl Conversation {
         self.link.info().cluster != NodeCluster::Untold
     }
 
-    pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {
+    pub(crate) async fn request(&mut self, body: Ask) -> Result<Answer> {
         let unreachable = |why: String| Error::Unreachable { server: self.server, why };
         self.last_request_id += 1;
         if self.link.send(Request { id: self.last_request_id, body }) != SendOutcome::Sent {

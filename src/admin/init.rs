@@ -103,9 +103,9 @@ pub async fn init_with_progress(
     timeout: Duration,
     mut progress: impl FnMut(&str),
 ) -> Result<Initialized, InitError> {
-    check(members)?;
+    check_member_list(members)?;
     let addresses: Vec<Address> = members.iter().map(|(_, address)| address.clone()).collect();
-    options.endpoint(&addresses)?;
+    options.new_endpoint(&addresses)?;
     let mut run = InitRun {
         options,
         created: false,
@@ -115,7 +115,7 @@ pub async fn init_with_progress(
     let end = Instant::now().checked_add(timeout);
     let steps = async {
         loop {
-            if let Some(cluster_id) = run.step(members).await? {
+            if let Some(cluster_id) = run.poll_and_advance(members).await? {
                 return Ok(cluster_id);
             }
             progress(&run.waits_for);
@@ -133,7 +133,7 @@ pub async fn init_with_progress(
     }
 }
 
-fn check(members: &[(u64, Address)]) -> Result<(), InitError> {
+fn check_member_list(members: &[(u64, Address)]) -> Result<(), InitError> {
     let refuse = |why: String| Err(InitError::Members(why));
     if !(1..=MEMBERS_MAX).contains(&members.len()) {
         return refuse(format!("{} members are listed: a cluster has 1 to {MEMBERS_MAX}", members.len()));
@@ -162,8 +162,11 @@ struct InitRun<'a> {
 
 impl InitRun<'_> {
     /// Polls all nodes and takes the next step. Returns the cluster id once the cluster serves.
-    async fn step(&mut self, members: &[(u64, Address)]) -> Result<Option<ClusterUuid>, InitError> {
-        match init_plan::next(&inspect_all(members, self.options).await?)? {
+    async fn poll_and_advance(
+        &mut self,
+        members: &[(u64, Address)],
+    ) -> Result<Option<ClusterUuid>, InitError> {
+        match init_plan::next_init_step(&inspect_all(members, self.options).await?)? {
             InitStep::Bootstrap(init) => match check_addresses(&init, self.options).await? {
                 Some(why) => self.waits_for = why,
                 None => self.bootstrap(init).await?,
@@ -192,7 +195,7 @@ impl InitRun<'_> {
         let Some(first) = init.members.first().cloned() else { return Ok(()) };
         (self.has_begun, self.waits_for) =
             (true, format!("waiting for node {} to bootstrap", first.incarnation.id));
-        match ask(&first.address, self.options, BOOTSTRAP_TIMEOUT, Ask::Init(init)).await {
+        match resolve_and_request(&first.address, self.options, BOOTSTRAP_TIMEOUT, Ask::Init(init)).await {
             Some(Ok(_granted)) => self.created = true,
             Some(Err(error @ Error::NotAllowed)) => return Err(InitError::Refused(chain(&error))),
             // A concurrent call may have bootstrapped first: the next poll shows that.
@@ -212,7 +215,7 @@ async fn inspect_all(
     for (id, address) in members.iter().cloned() {
         let options = options.clone();
         asking.spawn(async move {
-            (id, ask(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo).await, address)
+            (id, resolve_and_request(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo).await, address)
         });
     }
     let inspected = |(id, answer, address)| match answer {
@@ -233,35 +236,42 @@ async fn check_addresses(init: &Init, options: &ConnectOptions) -> Result<Option
     let mut reported = ReportedAddresses::new();
     for member in &init.members {
         let id = member.incarnation.id.0;
-        let Some(addresses) = addresses_of(&member.address, options).await else {
+        let Some(addresses) = request_addresses(&member.address, options).await else {
             return Ok(Some(format!("node {id} does not answer at {}", member.address)));
         };
         reported.extend(addresses.map(|addresses| (id, addresses)));
     }
     let mut asking = tokio::task::JoinSet::new();
-    for address in init_addresses::to_dial(init, &reported) {
+    for address in init_addresses::addresses_to_dial(init, &reported) {
         let options = options.clone();
         asking.spawn(async move {
             let asked = tokio::time::timeout(
                 REQUEST_TIMEOUT,
-                ask(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo),
+                resolve_and_request(&address, &options, REQUEST_TIMEOUT, Ask::ClusterInfo),
             );
             let Ok(Some(Ok(Answer::ClusterInfo(info)))) = asked.await else { return None };
             Some((address, info))
         });
     }
-    init_addresses::check(init, &reported, &asking.join_all().await.into_iter().flatten().collect())
+    init_addresses::check_reported_addresses(
+        init,
+        &reported,
+        &asking.join_all().await.into_iter().flatten().collect(),
+    )
 }
 
 /// `None`: the node does not answer. `Some(None)`: it is too old to report its addresses.
-async fn addresses_of(node: &Address, options: &ConnectOptions) -> Option<Option<Addresses>> {
-    let Answer::Metrics(metrics) = ask(node, options, REQUEST_TIMEOUT, Ask::Metrics).await?.ok()? else {
+async fn request_addresses(node: &Address, options: &ConnectOptions) -> Option<Option<Addresses>> {
+    let Answer::Metrics(metrics) =
+        resolve_and_request(node, options, REQUEST_TIMEOUT, Ask::Metrics).await?.ok()?
+    else {
         return None;
     };
     if !metrics.counters.contains_key(WRONG_ADDRESSES) {
         return Some(None);
     }
-    let Answer::Addresses(addresses) = ask(node, options, REQUEST_TIMEOUT, Ask::Addresses).await?.ok()?
+    let Answer::Addresses(addresses) =
+        resolve_and_request(node, options, REQUEST_TIMEOUT, Ask::Addresses).await?.ok()?
     else {
         return None;
     };
@@ -269,7 +279,7 @@ async fn addresses_of(node: &Address, options: &ConnectOptions) -> Option<Option
 }
 
 /// Sends a request to the node at `address`. `None`: the name does not resolve, which may change while `init` runs.
-async fn ask(
+async fn resolve_and_request(
     address: &Address,
     options: &ConnectOptions,
     timeout: Duration,
@@ -277,5 +287,5 @@ async fn ask(
 ) -> Option<Result<Answer, Error>> {
     // Prefers IPv4: `localhost` resolves to its IPv6 address first, on which few nodes listen.
     let server = tokio::net::lookup_host(address.as_str()).await.ok()?.min_by_key(SocketAddr::is_ipv6)?;
-    Some(super::ask(server, options, timeout, body).await)
+    Some(super::request_once(server, options, timeout, body).await)
 }

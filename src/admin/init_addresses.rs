@@ -15,16 +15,16 @@ use crate::wire::members::Address;
 pub type ReportedAddresses = BTreeMap<u64, Addresses>;
 
 /// The addresses that `init` has not dialled yet.
-pub fn to_dial(init: &Init, reported: &ReportedAddresses) -> BTreeSet<Address> {
+pub fn addresses_to_dial(init: &Init, reported: &ReportedAddresses) -> BTreeSet<Address> {
     let all = reported.values().flat_map(|node| node.join.iter().chain([&node.advertised]));
-    all.filter(|address| listed_at(init, address).is_none()).cloned().collect()
+    all.filter(|address| member_listed_at(init, address).is_none()).cloned().collect()
 }
 
-/// What `init` must wait for, if anything. `found` has the nodes that answered at the addresses of [`to_dial`].
+/// What `init` must wait for, if anything. `found` has the nodes that answered at the addresses of [`addresses_to_dial`].
 ///
 /// # Errors
 /// A node advertises a wrong address, or the list lacks a node.
-pub fn check(
+pub fn check_reported_addresses(
     init: &Init,
     reported: &ReportedAddresses,
     found: &BTreeMap<Address, ClusterInfo>,
@@ -49,7 +49,8 @@ fn check_advertised(
     let node = member.incarnation.id.0;
     let wrong =
         |fault| WrongAddress { node, address: advertised.clone(), is_advertised: true, fault }.to_string();
-    let listed = listed_at(init, advertised).map(|there| (there.incarnation.id.0, there.incarnation.disk));
+    let listed =
+        member_listed_at(init, advertised).map(|there| (there.incarnation.id.0, there.incarnation.disk));
     let is_remote = |other: &InitialMember| other.address.socket().is_some() && !other.address.is_loopback();
     let fault = match listed.or(found.get(advertised).map(|info| (info.node, info.disk))) {
         _ if advertised.is_loopback() && init.members.len() > 1 && init.members.iter().any(is_remote) => {
@@ -84,7 +85,7 @@ fn check_unlisted(init: &Init, address: &Address, other: &ClusterInfo) -> Result
     }
 }
 
-fn listed_at<'a>(init: &'a Init, address: &Address) -> Option<&'a InitialMember> {
+fn member_listed_at<'a>(init: &'a Init, address: &Address) -> Option<&'a InitialMember> {
     init.members.iter().find(|member| member.address == *address)
 }
 
@@ -97,7 +98,11 @@ mod tests {
     use crate::wire::members::Incarnation;
 
     /// Nodes 2 and 3 are listed, and have node 1 or 4 at `other:1` among their join addresses. Node 3 advertises `advertised`.
-    fn plan(advertised: &str, is_confirmed: bool, at_other: Option<(u64, u8, BootstrapState)>) -> String {
+    fn describe_check(
+        advertised: &str,
+        is_confirmed: bool,
+        at_other: Option<(u64, u8, BootstrapState)>,
+    ) -> String {
         let address = |text: &str| text.parse::<Address>().unwrap();
         let member = |id: u8| InitialMember {
             incarnation: Incarnation { id: NodeId(id.into()), disk: DiskId([id; 16]) },
@@ -111,7 +116,7 @@ mod tests {
             wrong: Vec::new(),
         };
         let reported = ReportedAddresses::from([(2, node("10.0.0.2:1")), (3, node(advertised))]);
-        assert!(to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10.")));
+        assert!(addresses_to_dial(&init, &reported).iter().all(|at| !at.as_str().starts_with("10.")));
         let info = |(node, disk, state)| {
             let disk = DiskId([disk; 16]);
             (
@@ -119,7 +124,7 @@ mod tests {
                 ClusterInfo { node, disk, cluster_id: None, state, advises_join: false, is_learner: false },
             )
         };
-        match check(&init, &reported, &at_other.map(info).into_iter().collect()) {
+        match check_reported_addresses(&init, &reported, &at_other.map(info).into_iter().collect()) {
             Ok(None) => "bootstraps".into(),
             Ok(Some(why)) => format!("waits: {why}"),
             Err(error) => error.to_string(),
@@ -127,40 +132,43 @@ mod tests {
     }
 
     #[track_caller]
-    fn expect(plan: String, text: &str) {
+    fn assert_contains(plan: String, text: &str) {
         assert!(plan.contains(text), "{plan}");
     }
 
     #[test]
     fn init_requires_each_node_to_respond_at_its_advertised_address() {
-        expect(plan("10.0.0.3:1", false, None), "bootstraps");
-        expect(plan("other:1", false, Some((3, 3, AwaitsInit))), "bootstraps");
-        expect(
-            plan("10.0.0.2:1", true, None),
+        assert_contains(describe_check("10.0.0.3:1", false, None), "bootstraps");
+        assert_contains(describe_check("other:1", false, Some((3, 3, AwaitsInit))), "bootstraps");
+        assert_contains(
+            describe_check("10.0.0.2:1", true, None),
             "refused: node 3 advertises 10.0.0.2:1, but node 2 answers there",
         );
-        expect(
-            plan("other:1", true, Some((2, 2, AwaitsInit))),
+        assert_contains(
+            describe_check("other:1", true, Some((2, 2, AwaitsInit))),
             "refused: node 3 advertises other:1, but node 2",
         );
-        expect(
-            plan("other:1", true, Some((3, 9, HasLog))),
+        assert_contains(
+            describe_check("other:1", true, Some((3, 9, HasLog))),
             "refused: node 3 advertises other:1, but another node",
         );
-        expect(
-            plan("localhost:1", true, None),
+        assert_contains(
+            describe_check("localhost:1", true, None),
             "refused: node 3 advertises localhost:1, but that is a loopback",
         );
-        expect(plan("other:1", false, None), "waits: node 3 advertises other:1, but nobody answers");
-        expect(plan("other:1", true, None), "bootstraps");
+        assert_contains(
+            describe_check("other:1", false, None),
+            "waits: node 3 advertises other:1, but nobody answers",
+        );
+        assert_contains(describe_check("other:1", true, None), "bootstraps");
     }
 
     #[test]
     fn of_two_inits_with_different_member_lists_only_the_list_with_the_lowest_id_bootstraps() {
-        let beside = |node: u8, state| plan("10.0.0.3:1", true, Some((node.into(), node, state)));
-        expect(beside(1, AwaitsInit), "refused: node 1 at other:1 waits for init too");
-        expect(beside(4, AwaitsInit), "bootstraps");
-        expect(beside(1, Initializing), "waits: node 1 at other:1");
-        expect(beside(4, HasLog), "waits: node 4 at other:1");
+        let beside = |node: u8, state| describe_check("10.0.0.3:1", true, Some((node.into(), node, state)));
+        assert_contains(beside(1, AwaitsInit), "refused: node 1 at other:1 waits for init too");
+        assert_contains(beside(4, AwaitsInit), "bootstraps");
+        assert_contains(beside(1, Initializing), "waits: node 1 at other:1");
+        assert_contains(beside(4, HasLog), "waits: node 4 at other:1");
     }
 }

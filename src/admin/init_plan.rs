@@ -28,7 +28,7 @@ pub enum InitStep {
 ///
 /// # Errors
 /// The nodes cannot form one cluster in their present state.
-pub fn next(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, InitError> {
+pub fn next_init_step(nodes: &BTreeMap<u64, InspectedNode>) -> Result<InitStep, InitError> {
     let answered =
         || nodes.iter().filter_map(|(id, (address, info))| Some((*id, address, info.as_ref().ok()?)));
     if let Some((id, address, info)) = answered().find(|(id, _, info)| info.node != *id) {
@@ -101,7 +101,7 @@ mod tests {
     use crate::wire::cluster::BootstrapState::{AwaitsInit, AwaitsLeader, AwaitsPeers, HasLog, Initializing};
 
     /// Nodes 1, 2, … in these states and with cluster ids of these bytes; `None` does not answer.
-    fn plan(nodes: &[Option<(BootstrapState, Option<u8>)>]) -> String {
+    fn describe_next_step(nodes: &[Option<(BootstrapState, Option<u8>)>]) -> String {
         let inspected = |(node, reported_state): (u64, &Option<(BootstrapState, Option<u8>)>)| {
             let info = reported_state.map(|(state, id)| {
                 let cluster_id = id.map(|byte| ClusterUuid::from_bytes([byte; 16]));
@@ -116,30 +116,33 @@ mod tests {
             });
             (node, (format!("n{node}:1").parse().unwrap(), info.ok_or_else(|| "silence".into())))
         };
-        format!("{:?}", next(&(1..).zip(nodes).map(inspected).collect()))
+        format!("{:?}", next_init_step(&(1..).zip(nodes).map(inspected).collect()))
     }
 
     #[track_caller]
-    fn check(nodes: &[Option<(BootstrapState, Option<u8>)>], text: &str) {
-        assert!(plan(nodes).contains(text), "{}", plan(nodes));
+    fn assert_next_step(nodes: &[Option<(BootstrapState, Option<u8>)>], text: &str) {
+        assert!(describe_next_step(nodes).contains(text), "{}", describe_next_step(nodes));
     }
 
     #[test]
     fn init_bootstraps_only_if_all_nodes_respond_and_know_of_no_cluster() {
         let empty = Some((AwaitsInit, None));
-        check(&[empty, empty, empty], "Bootstrap(");
-        check(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
-        check(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
-        check(&[empty, Some((AwaitsPeers, None))], "start it with `NodeOptions::join`");
-        check(&[empty, empty, empty, empty], "node 4 was started with `NodeOptions::without_vote`");
-        check(&[empty, Some((HasLog, None))], "AwaitCluster(");
+        assert_next_step(&[empty, empty, empty], "Bootstrap(");
+        assert_next_step(&[empty, empty, None], "AwaitNodes(\"node 3 does not answer");
+        assert_next_step(&[empty, Some((AwaitsLeader, None))], "AwaitNodes(\"node 2 is empty, and has heard");
+        assert_next_step(&[empty, Some((AwaitsPeers, None))], "start it with `NodeOptions::join`");
+        assert_next_step(
+            &[empty, empty, empty, empty],
+            "node 4 was started with `NodeOptions::without_vote`",
+        );
+        assert_next_step(&[empty, Some((HasLog, None))], "AwaitCluster(");
     }
 
     #[test]
     fn init_waits_for_an_existing_cluster_and_does_not_bootstrap_again() {
         let member = Some((HasLog, Some(7)));
-        check(&[Some((AwaitsInit, None)), member, None], "AwaitRead(0707");
-        check(&[Some((Initializing, Some(7))), member], "AwaitCluster(");
-        check(&[Some((Initializing, Some(8))), member], "two different lists");
+        assert_next_step(&[Some((AwaitsInit, None)), member, None], "AwaitRead(0707");
+        assert_next_step(&[Some((Initializing, Some(7))), member], "AwaitCluster(");
+        assert_next_step(&[Some((Initializing, Some(8))), member], "two different lists");
     }
 }

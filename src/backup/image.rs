@@ -96,8 +96,8 @@ pub(super) enum ImageSource {
 impl ImageSource {
     async fn ask(&mut self, ask: Ask) -> Result<Answer, Error> {
         match self {
-            Self::Remote(member) => member.ask(ask).await,
-            Self::InProcess(node) => node.ask(ask).await,
+            Self::Remote(member) => member.request(ask).await,
+            Self::InProcess(node) => node.request(ask).await,
         }
     }
 
@@ -170,9 +170,9 @@ async fn rank_servers_followers_first(
     let (mut found, mut failed) = (Vec::new(), None);
     for server in servers {
         let status = async {
-            Conversation::begin(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
+            Conversation::connect(*server, endpoints(*server)?, timeout.min(STATUS_TIMEOUT_MAX))
                 .await?
-                .ask(Ask::Status)
+                .request(Ask::Status)
                 .await
         };
         match status.await {
@@ -200,11 +200,11 @@ async fn hold_on_first_member(
 ) -> Result<HeldImage, Error> {
     let mut failed = Error::NoAnswer { deadline: timeout };
     for server in target.servers_in_order(rank_servers_followers_first(servers, endpoints, timeout).await?) {
-        let begin = || async move { Conversation::begin(server, endpoints(server)?, timeout).await };
+        let begin = || async move { Conversation::connect(server, endpoints(server)?, timeout).await };
         let foreign = || Error::Protocol(format!("{server} does not report the id of this cluster"));
         let held = async {
             let mut member = begin().await?;
-            let reported = match member.ask(Ask::ClusterInfo).await {
+            let reported = match member.request(Ask::ClusterInfo).await {
                 Ok(Answer::ClusterInfo(info)) => info.cluster_id,
                 Ok(other) => return Err(unexpected_response(&other)),
                 // Versions up to 0.2.0 may close the connection after a request that they cannot decode.
@@ -239,7 +239,7 @@ pub(super) async fn request_with_retries(
     let end = Countdown::start(timeout);
     loop {
         match member.ask(ask.clone()).await {
-            Err(Error::Busy(_)) if !end.left().is_zero() => tokio::time::sleep(RETRY_DELAY).await,
+            Err(Error::Busy(_)) if !end.remaining().is_zero() => tokio::time::sleep(RETRY_DELAY).await,
             Err(Error::Busy(_)) => {
                 return Err(Error::Busy(
                     "other backups are running already, or the node is still catching up: try again",
@@ -274,7 +274,7 @@ mod tests {
         }
         let options = ConnectOptions::default();
         let clerk = Clerk::connect(&servers[..1], &options).unwrap().with_deadline(timeout);
-        let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
+        let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
         let (held, id) = hold_in_cluster(&clerk, &servers, &endpoint, timeout).await.unwrap();
         let expected = crate::admin::cluster_info(servers[0], &options, timeout).await.unwrap().cluster_id;
         assert!(expected.is_some());

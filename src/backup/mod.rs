@@ -171,7 +171,7 @@ async fn create_from_servers(
 ) -> Result<(Backup, Option<ClusterUuid>), BackupError> {
     let output = PartialBackup::begin(file).await?;
     let clerk = Clerk::connect(servers, options).map_err(Error::from)?.with_deadline(timeout);
-    let endpoint = |server: SocketAddr| Ok(options.endpoint(&[server.into()])?);
+    let endpoint = |server: SocketAddr| Ok(options.new_endpoint(&[server.into()])?);
     let (held, cluster_id) = hold_in_cluster(&clerk, servers, &endpoint, timeout).await?;
     Ok((download_image(held, output, timeout, received, progress).await?, cluster_id))
 }
@@ -226,7 +226,7 @@ impl Clerk {
         Box::pin(async move {
             self.check_usable()?;
             let output = PartialBackup::begin(&file).await?;
-            let held = match self.own_node() {
+            let held = match self.connect_to_local_node() {
                 Some(node) => hold_in_process(self, node).await?,
                 None => hold_remotely(self).await?,
             };

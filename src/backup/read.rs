@@ -8,7 +8,7 @@ use raftmap_storage::table::Record;
 
 use super::image::cluster_id_in;
 use super::{Backup, BackupError};
-use crate::kv::{SnapshotOutline, Page, SnapshotDecoder, RestoreError, Scan, StateMachine};
+use crate::kv::{Page, RestoreError, Scan, SnapshotDecoder, SnapshotOutline, StateMachine};
 use crate::progress::{Progress, Reporter, Step};
 use crate::source;
 
@@ -62,7 +62,7 @@ impl Checked {
         let outline = restore.finish_without_pairs().map_err(content_error(file))?;
         let (checked, mut with_ttl) = (Self { path: file.into(), reader, outline }, 0);
         // The TTLs come after the pairs, so matching them takes a second pass.
-        if checked.outline.ttls() > 0 {
+        if checked.outline.ttl_count() > 0 {
             let count = |_: Record<'_>, ttl: Option<Duration>| {
                 with_ttl += u64::from(ttl.is_some());
                 Ok::<_, std::convert::Infallible>(())
@@ -74,7 +74,7 @@ impl Checked {
 
     /// The backup's summary.
     pub fn backup(&self) -> Backup {
-        summarize(&self.reader, self.outline.pairs())
+        summarize(&self.reader, self.outline.pair_count())
     }
 
     /// Passes each pair and its remaining TTL to `visit`, in key order, until that fails.
@@ -103,7 +103,7 @@ impl Checked {
                 }
             };
             let chunk = chunk.inspect(|chunk| has_read(chunk.len()))?;
-            restore.feed_passing(&chunk, pass).map_err(content_error(&self.path))?;
+            restore.feed_and_pass_pairs(&chunk, pass).map_err(content_error(&self.path))?;
         }
         Ok(visited)
     }
@@ -153,7 +153,7 @@ impl Contents {
 
     /// The key's remaining TTL when the backup was taken. `None`: the key has no TTL, or is absent.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        self.map.ttl(key)
+        self.map.remaining_ttl(key)
     }
 }
 

@@ -55,7 +55,7 @@ impl Map {
     /// # Errors
     /// As [`Clerk::backup`](crate::Clerk::backup).
     pub fn backup(&self, file: impl AsRef<Path>) -> Result<Backup, BackupError> {
-        self.runtime.wait_timed(self.inner.backup(file.as_ref()))
+        self.runtime.wait_with_timers(self.inner.backup(file.as_ref()))
     }
 
     /// As [`backup`](Self::backup), and calls `progress` often, from any thread.
@@ -67,6 +67,6 @@ impl Map {
         file: impl AsRef<Path>,
         progress: impl Fn(Progress) + Send + Sync + 'static,
     ) -> Result<Backup, BackupError> {
-        self.runtime.wait_timed(self.inner.backup_with_progress(file.as_ref(), progress))
+        self.runtime.wait_with_timers(self.inner.backup_with_progress(file.as_ref(), progress))
     }
 }

@@ -57,7 +57,10 @@ impl Lease {
     /// # Errors
     /// As [`crate::Lease::try_lock`].
     pub fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        Ok(self.runtime.wait_timed(self.inner.try_lock(name.as_ref()))?.map(|lock| self.runtime.wrap(lock)))
+        Ok(self
+            .runtime
+            .wait_with_timers(self.inner.try_lock(name.as_ref()))?
+            .map(|lock| self.runtime.wrap(lock)))
     }
 
     /// Acquires the lock `name`, or leaves its wait queue after `timeout` and returns `None`. A free lock is acquired however
@@ -68,7 +71,7 @@ impl Lease {
     pub fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
         Ok(self
             .runtime
-            .wait_timed(self.inner.lock_timeout(name.as_ref(), timeout))?
+            .wait_with_timers(self.inner.lock_timeout(name.as_ref(), timeout))?
             .map(|lock| self.runtime.wrap(lock)))
     }
 
@@ -98,7 +101,7 @@ impl Lease {
     pub fn claim(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Option<Lock>> {
         Ok(self
             .runtime
-            .wait_timed(self.inner.claim(key.as_ref(), value.as_ref()))?
+            .wait_with_timers(self.inner.claim(key.as_ref(), value.as_ref()))?
             .map(|lock| self.runtime.wrap(lock)))
     }
 
@@ -130,7 +133,7 @@ impl Lock {
     /// # Errors
     /// As [`crate::Lock::set_value`].
     pub fn set_value(&mut self, value: impl AsRef<[u8]>) -> Result<()> {
-        self.runtime.wait_timed(self.inner.set_value(value.as_ref()))
+        self.runtime.wait_with_timers(self.inner.set_value(value.as_ref()))
     }
 
     /// Releases the lock, and returns once other clients can acquire it.
@@ -138,13 +141,14 @@ impl Lock {
     /// # Errors
     /// As [`crate::Lock::release`].
     pub fn release(self) -> Result<()> {
-        self.runtime.wait_timed(self.inner.release_in_place())
+        self.runtime.wait_with_timers(self.inner.release_in_place())
     }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
-        let _expires_otherwise = self.runtime.wait_for(DEFAULT_DEADLINE, self.inner.release_if_renewed());
+        let _expires_otherwise =
+            self.runtime.wait_with_timeout(DEFAULT_DEADLINE, self.inner.release_if_renewed());
     }
 }
 
@@ -154,7 +158,7 @@ impl Registration {
     /// # Errors
     /// As [`results::Registration::end`].
     pub fn end(mut self) -> Result<()> {
-        self.inner.take().map_or(Ok(()), |inner| self.runtime.wait_timed(inner.end()))
+        self.inner.take().map_or(Ok(()), |inner| self.runtime.wait_with_timers(inner.end()))
     }
 }
 
@@ -167,7 +171,7 @@ impl Wraps<results::Registration> for Registration {
 impl Drop for Registration {
     fn drop(&mut self) {
         let _expires_otherwise =
-            self.inner.take().map(|inner| self.runtime.wait_for(DEFAULT_DEADLINE, inner.end()));
+            self.inner.take().map(|inner| self.runtime.wait_with_timeout(DEFAULT_DEADLINE, inner.end()));
     }
 }
 
@@ -183,7 +187,7 @@ impl Election {
     /// # Errors
     /// As [`results::Election::changed`].
     pub fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
-        self.runtime.wait_timed(self.inner.changed_timeout(timeout))
+        self.runtime.wait_with_timers(self.inner.changed_timeout(timeout))
     }
 }
 
@@ -200,6 +204,6 @@ impl Iterator for Election {
         if self.has_failed {
             return None;
         }
-        Some(self.runtime.wait_timed(self.inner.changed()).inspect_err(|_| self.has_failed = true))
+        Some(self.runtime.wait_with_timers(self.inner.changed()).inspect_err(|_| self.has_failed = true))
     }
 }

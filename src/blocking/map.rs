@@ -43,7 +43,7 @@ impl Map {
     /// # Errors
     /// As [`Pending::resolve`].
     pub fn resolve(&self, pending: Pending, deadline: Duration) -> Result<Written> {
-        self.runtime.wait_timed(pending.resolve(deadline))
+        self.runtime.wait_with_timers(pending.resolve(deadline))
     }
 
     /// Whether the map has no pair.

@@ -36,9 +36,9 @@ macro_rules! forward {
             forward!(@$how self.runtime, self.inner.$name($($argument),*))
         }
     )*};
-    (@wait $runtime:expr, $call:expr) => { $runtime.call($call) };
-    (@timed $runtime:expr, $call:expr) => { $runtime.call_timed($call) };
-    (@open $runtime:expr, $call:expr) => { $runtime.call_timed($call).map(|inner| $runtime.wrap(inner)) };
+    (@wait $runtime:expr, $call:expr) => { $runtime.block_on_inline($call) };
+    (@timed $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call) };
+    (@open $runtime:expr, $call:expr) => { $runtime.block_on_inline_with_timers($call).map(|inner| $runtime.wrap(inner)) };
     (@wrap $runtime:expr, $call:expr) => { $runtime.wrap($call) };
     (@direct $runtime:expr, $call:expr) => { $call };
 }

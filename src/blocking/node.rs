@@ -39,7 +39,7 @@ impl Map {
     /// # Ok(()) }
     /// ```
     pub fn node(&self) -> Option<Node> {
-        Some(self.runtime.observer().wrap(self.runtime.monitor()?))
+        Some(self.runtime.weak_handle().wrap(self.runtime.monitor()?))
     }
 
     /// Gives disk space back now: writes a snapshot of the map, and returns once the older files are deleted. Other calls continue
@@ -59,7 +59,7 @@ impl Map {
     /// [`connect`](Self::connect), and has no directory.
     #[doc(alias("vacuum", "shrink", "defragment"))]
     pub fn compact(&self) -> Result<()> {
-        self.runtime.wait_timed(self.runtime.node()?.compact())
+        self.runtime.wait_with_timers(self.runtime.node()?.compact())
     }
 }
 
@@ -69,18 +69,18 @@ impl Node {
     /// # Errors
     /// As [`crate::Node::wait_ready`].
     pub fn wait_ready(&self, deadline: Duration) -> Result<()> {
-        self.runtime.wait_timed(self.runtime.node()?.wait_ready(deadline))
+        self.runtime.wait_with_timers(self.runtime.node()?.wait_ready(deadline))
     }
 
     /// Waits until the node has stopped. Returns the reason if it stopped by itself, and `None` if the map was closed.
     pub fn stop_reason(&self) -> Option<StopReason> {
-        self.runtime.wait_timed(self.inner.stop_reason())
+        self.runtime.wait_with_timers(self.inner.stop_reason())
     }
 
     /// Waits up to `timeout` for the node to stop by itself, and returns the reason. `None`: it still runs, or the map was closed;
     /// [`has_stopped`](Self::has_stopped) tells which.
     pub fn stop_reason_timeout(&self, timeout: Duration) -> Option<StopReason> {
-        self.runtime.wait_for(timeout, self.inner.stop_reason()).flatten()
+        self.runtime.wait_with_timeout(timeout, self.inner.stop_reason()).flatten()
     }
 
     /// The id of the leader, as far as this node knows. Does not wait.
@@ -99,7 +99,7 @@ impl Node {
     /// # Errors
     /// As [`crate::Node::node_status`].
     pub fn node_status(&self) -> Result<NodeStatus> {
-        self.runtime.wait_timed(self.inner.status())
+        self.runtime.wait_with_timers(self.inner.status())
     }
 
     /// This node's metrics since it started, by name.
@@ -107,7 +107,7 @@ impl Node {
     /// # Errors
     /// As [`crate::Node::metrics`].
     pub fn metrics(&self) -> Result<Metrics> {
-        self.runtime.wait_timed(self.runtime.node()?.metrics())
+        self.runtime.wait_with_timers(self.runtime.node()?.metrics())
     }
 
     /// This node's applied index, and a hash of its map there: equal on all nodes that have applied the same entries.
@@ -115,7 +115,7 @@ impl Node {
     /// # Errors
     /// As [`crate::Node::digest`].
     pub fn digest(&self) -> Result<(u64, [u8; 32])> {
-        self.runtime.wait_timed(self.runtime.node()?.digest())
+        self.runtime.wait_with_timers(self.runtime.node()?.digest())
     }
 
     /// Reads the node's certificate files again, and returns whether they changed. If so, all new connections use them. Does
@@ -124,7 +124,7 @@ impl Node {
     /// # Errors
     /// As [`crate::Node::reload_identity`].
     pub fn reload_identity(&self) -> Result<bool, IdentityError> {
-        self.runtime.node().map_or(Ok(false), |node| self.runtime.wait_timed(node.reload_identity()))
+        self.runtime.node().map_or(Ok(false), |node| self.runtime.wait_with_timers(node.reload_identity()))
     }
 
     /// The async handle for health checks and metrics, for code that takes one. This type has its calls without async.
@@ -154,6 +154,6 @@ impl Iterator for ClusterChanges {
         if self.runtime.clerk().is_forked() {
             return None;
         }
-        self.runtime.wait_timed(self.inner.next())
+        self.runtime.wait_with_timers(self.inner.next())
     }
 }

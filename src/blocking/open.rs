@@ -41,7 +41,7 @@ impl Map {
     }
 
     fn open_private(dir: PathBuf, options: OpenOptions) -> Result<Self, StartError> {
-        Self::embed(dir.clone(), pin!(Node::open_with(dir, options)))
+        Self::from_node_future(dir.clone(), pin!(Node::open_with(dir, options)))
     }
 
     /// Runs a member of a cluster in this process, and returns once it runs, perhaps before it has a leader or has caught up.
@@ -54,10 +54,10 @@ impl Map {
     }
 
     fn start_member(options: NodeOptions) -> Result<Self, StartError> {
-        Self::embed(options.config.dir.clone(), pin!(Node::start(options)))
+        Self::from_node_future(options.config.dir.clone(), pin!(Node::start(options)))
     }
 
-    fn embed(
+    fn from_node_future(
         path: PathBuf,
         node: Pin<&mut (dyn Future<Output = Result<Node, StartError>> + Send)>,
     ) -> Result<Self, StartError> {

@@ -56,7 +56,7 @@ impl Iterator for Pairs {
     type Item = Result<Pair>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.call(self.inner.next())
+        self.runtime.block_on_inline(self.inner.next())
     }
 }
 
@@ -66,7 +66,7 @@ impl Watch {
     /// # Errors
     /// As [`crate::Watch::next`].
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Event>> {
-        self.runtime.wait_for(timeout, self.inner.next()).transpose()
+        self.runtime.wait_with_timeout(timeout, self.inner.next()).transpose()
     }
 }
 
@@ -74,7 +74,7 @@ impl Iterator for Watch {
     type Item = Result<Event>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.next(&mut self.inner)
+        self.runtime.wait_for_next(&mut self.inner)
     }
 }
 
@@ -93,7 +93,7 @@ impl Mirror {
     /// # Errors
     /// As [`crate::Mirror::changed`].
     pub fn next_timeout(&mut self, timeout: Duration) -> Result<Option<Update>> {
-        self.runtime.wait_for(timeout, self.inner.changed()).transpose()
+        self.runtime.wait_with_timeout(timeout, self.inner.changed()).transpose()
     }
 }
 
@@ -101,6 +101,6 @@ impl Iterator for Mirror {
     type Item = Result<Update>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.next(&mut self.inner)
+        self.runtime.wait_for_next(&mut self.inner)
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use futures_core::Stream;
 use tokio::sync::OnceCell;
 
-use super::executor::{Executor, with_context};
+use super::executor::{Executor, with_tokio_context};
 use crate::clerk::connection::inline;
 use crate::clerk::fork::ProcessBound;
 use crate::cluster::{Fault, Monitor, StopReason};
@@ -71,7 +71,7 @@ impl Runtime {
     pub(super) fn start<E: Send>(
         open: Pin<&mut (dyn Future<Output = Result<OpenedMap, E>> + Send)>,
     ) -> io::Result<Result<Self, E>> {
-        with_context(|| {
+        with_tokio_context(|| {
             let executor = Arc::new(Executor::start()?);
             Ok(executor.wait(open).map(|(clerk, node)| Self::new(clerk, node.map(Arc::new), executor)))
         })
@@ -109,7 +109,7 @@ impl Runtime {
     }
 
     /// A handle that does not keep the map open.
-    pub(super) fn observer(&self) -> Self {
+    pub(super) fn weak_handle(&self) -> Self {
         Self { inner: self.inner.clone(), _open: None }
     }
 
@@ -121,23 +121,25 @@ impl Runtime {
         if let Some(closed) = self.inner.closed.get() {
             return closed.clone();
         }
-        self.wait_timed(self.inner.closed.get_or_init(|| self.inner.close(stop))).clone()
+        self.wait_with_timers(self.inner.closed.get_or_init(|| self.inner.close(stop))).clone()
     }
 
     /// As [`wait`](Self::wait), for a call of the map: this thread may run the replica. A call that ends at once, as a read of a
     /// lent map does, writes to no memory that the map's other threads use.
     #[inline]
-    pub(super) fn call<T>(&self, future: impl Future<Output = T>) -> T {
+    pub(super) fn block_on_inline<T>(&self, future: impl Future<Output = T>) -> T {
         let mut future = pin!(tokio::task::unconstrained(future));
-        inline::allow(|| match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
-            Poll::Ready(result) => result,
-            Poll::Pending => self.inner.wait(future),
+        inline::with_blocking_allowed(|| {
+            match future.as_mut().poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(result) => result,
+                Poll::Pending => self.inner.wait(future),
+            }
         })
     }
 
-    /// As [`wait_timed`](Self::wait_timed), for a call of the map: this thread may run the replica.
-    pub(super) fn call_timed<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        inline::allow(|| self.wait_timed(future))
+    /// As [`wait_with_timers`](Self::wait_with_timers), for a call of the map: this thread may run the replica.
+    pub(super) fn block_on_inline_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        inline::with_blocking_allowed(|| self.wait_with_timers(future))
     }
 
     /// Waits for a future that uses no timer and spawns no task.
@@ -146,22 +148,22 @@ impl Runtime {
     }
 
     /// Waits for any future of this crate, also in the destructor of a thread-local.
-    pub(super) fn wait_timed<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
-        with_context(|| self.wait(future))
+    pub(super) fn wait_with_timers<T: Send>(&self, future: impl Future<Output = T> + Send) -> T {
+        with_tokio_context(|| self.wait(future))
     }
 
-    /// As [`wait_timed`](Self::wait_timed). `None`: the timeout passed first.
-    pub(super) fn wait_for<T: Send>(
+    /// As [`wait_with_timers`](Self::wait_with_timers). `None`: the timeout passed first.
+    pub(super) fn wait_with_timeout<T: Send>(
         &self,
         timeout: Duration,
         future: impl Future<Output = T> + Send,
     ) -> Option<T> {
-        self.wait_timed(async { tokio::time::timeout(timeout, future).await.ok() })
+        self.wait_with_timers(async { tokio::time::timeout(timeout, future).await.ok() })
     }
 
     /// Waits for a future of the application, which needs a running thread even if the map is closed.
     pub(super) fn block_on<T>(&self, future: impl Future<Output = T>) -> T {
-        let start = || with_context(Executor::start).unwrap_or_else(|_| Executor::idle());
+        let start = || with_tokio_context(Executor::start).unwrap_or_else(|_| Executor::without_thread());
         match self.inner.executor() {
             Some(_running) => self.wait(future),
             None if self.inner.is_forked() => start().wait(pin!(future)),
@@ -170,11 +172,11 @@ impl Runtime {
     }
 
     /// Keeps the client's thread running, for a call that waits several times.
-    pub(super) fn keep_running(&self) -> impl Sized + use<> {
+    pub(super) fn keep_executor_alive(&self) -> impl Sized + use<> {
         ProcessBound::new(self.inner.executor())
     }
 
-    pub(super) fn next<S: Stream + Unpin>(&self, stream: &mut S) -> Option<S::Item> {
+    pub(super) fn wait_for_next<S: Stream + Unpin>(&self, stream: &mut S) -> Option<S::Item> {
         self.wait(std::future::poll_fn(|context| Pin::new(&mut *stream).poll_next(context)))
     }
 
@@ -188,7 +190,7 @@ impl RuntimeInner {
     fn wait<T>(&self, future: Pin<&mut dyn Future<Output = T>>) -> T {
         match self.executor() {
             Some(executor) => executor.wait(future),
-            None => Executor::idle().wait(future),
+            None => Executor::without_thread().wait(future),
         }
     }
 
@@ -204,7 +206,7 @@ impl RuntimeInner {
             (StopMode::Gracefully, node) => {
                 node.iter().for_each(|node| node.announce_stop());
                 self.clerk
-                    .wind_down(if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLOSE_TIMEOUT })
+                    .close_gracefully(if self.clerk.is_private() { DEFAULT_DEADLINE } else { CLOSE_TIMEOUT })
                     .await;
                 if let Some(node) = node { node.stop().await } else { Ok(()) }
             }

@@ -74,7 +74,7 @@ impl Runtime {
         mut body: impl FnMut(crate::Attempt) -> Result<T, E>,
     ) -> Result<T, E> {
         let mut last = None;
-        match (self.take_turns(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()), last) {
+        match (self.alternate_call_and_body(clerk, &mut |attempt| last.insert(body(attempt)).is_ok()), last) {
             (Err(TransactFailure::Call(error)), _) => Err(error.into()),
             (Ok(()) | Err(TransactFailure::Body), last) => {
                 last.unwrap_or_else(|| unreachable!("the body has run"))
@@ -83,12 +83,12 @@ impl Runtime {
     }
 
     /// Polls the async call until it wants `body` to run, runs that, and polls on.
-    fn take_turns(
+    fn alternate_call_and_body(
         &self,
         clerk: &Clerk,
         body: &mut dyn FnMut(crate::Attempt) -> bool,
     ) -> Result<(), TransactFailure> {
-        let (_running, turn) = (self.keep_running(), Mutex::new(Handoff::Call));
+        let (_running, turn) = (self.keep_executor_alive(), Mutex::new(Handoff::Call));
         let swap = |next| std::mem::replace(&mut *turn.lock().unwrap_or_else(PoisonError::into_inner), next);
         let mut call = pin!(clerk.transact(|attempt| {
             let mut attempt = Some(attempt);
@@ -106,7 +106,7 @@ impl Runtime {
                 (Poll::Pending, Handoff::Run(attempt)) => Poll::Ready(Ok(Some(attempt))),
                 (Poll::Pending, Handoff::Call | Handoff::Ran { .. }) => Poll::Pending,
             });
-            let Some(attempt) = self.call_timed(step)? else { return Ok(()) };
+            let Some(attempt) = self.block_on_inline_with_timers(step)? else { return Ok(()) };
             swap(Handoff::Ran { is_ok: body(attempt) });
         }
     }

@@ -168,7 +168,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedPairs<K, V> {
     type Item = Result<(K, V)>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.call(self.inner.next())
+        self.runtime.block_on_inline(self.inner.next())
     }
 }
 
@@ -185,6 +185,6 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Iterator for TypedMirror<K, V> 
     type Item = Result<Vec<Result<TypedChange<K, V>>>, Error>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.runtime.next(&mut self.inner)
+        self.runtime.wait_for_next(&mut self.inner)
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! | step | afterwards |
 //! |---|---|
-//! | [`Clerk::wind_down`] | new calls, reads and unsent writes have failed; sent writes have had time to end; the session is closed |
+//! | [`Clerk::close_gracefully`] | new calls, reads and unsent writes have failed; sent writes have had time to end; the session is closed |
 //! | [`Clerk::close`] | the remaining writes are unknown; nothing is sent any more, and the connections are dropped |
 
 use std::time::Duration;
@@ -31,33 +31,33 @@ impl Clerk {
     }
 
     /// Whether retrying cannot help. Every retry loop of the client ends at such an error, and returns it.
-    pub(super) fn is_final(&self, error: &Error) -> bool {
+    pub(super) fn is_permanent_error(&self, error: &Error) -> bool {
         // A renewal can be repeated safely, so it is also retried when it is in doubt or has met the quota.
         let may_pass =
             error.is_transient() || error.is_in_doubt() || matches!(error, Error::QuotaExceeded { .. });
         let is_refused = matches!(error, Error::NotConnected { .. }) && self.shared.is_refused_by_all();
-        !may_pass || is_refused || self.shared.has_nobody()
+        !may_pass || is_refused || self.shared.has_no_server_left()
     }
 
     /// Why a call or a task of this client has ended without a result.
-    pub(super) fn why_gone(&self) -> Error {
+    pub(super) fn shutdown_error(&self) -> Error {
         self.check_usable().err().unwrap_or(Error::RuntimeEnded)
     }
 
     /// Refuses new calls, and ends those that have had no effect. The writes that were sent go on.
-    pub(crate) fn refuse_calls(&self) {
-        self.shared.refuse_calls();
+    pub(crate) fn refuse_new_calls(&self) {
+        self.shared.refuse_new_calls();
     }
 
     /// Refuses new calls, lets the writes that were sent end, and closes the session. Gives up after `timeout`.
-    pub(crate) async fn wind_down(&self, timeout: Duration) {
-        self.shared.refuse_calls();
+    pub(crate) async fn close_gracefully(&self, timeout: Duration) {
+        self.shared.refuse_new_calls();
         let leave = async {
-            while self.shared.act(|state, _| state.machine.has_writes_in_flight()) {
+            while self.shared.apply_input(|state, _| state.machine.has_writes_in_flight()) {
                 tokio::time::sleep(POLL_INTERVAL).await;
             }
             let (sender, closed) = oneshot::channel();
-            self.shared.act(|state, now| {
+            self.shared.apply_input(|state, now| {
                 if state.machine.session().is_some() {
                     let id = state.machine.close_session(now, now.saturating_add(timeout));
                     state.callers.insert(id, sender);

@@ -24,8 +24,8 @@ impl Clerk {
     /// # Ok(()) }
     /// ```
     pub fn cluster_id(&self) -> Option<ClusterUuid> {
-        self.shared.act(|state, now| {
-            state.identify_own_node(now);
+        self.shared.apply_input(|state, now| {
+            state.identify_local_node(now);
             state.machine.cluster_id()
         })
     }
@@ -45,7 +45,7 @@ impl Clerk {
     /// ```
     #[must_use]
     pub fn with_one_cluster(&self) -> Self {
-        self.bound_to(self.cluster_changes())
+        self.bound_to_cluster(self.cluster_changes())
     }
 
     /// Whether every server has refused this client's identity or pinned cluster id, so that no retry helps.
@@ -61,12 +61,12 @@ impl Clerk {
     }
 
     /// A handle for the cluster that the client used after `changes` cluster changes.
-    pub(super) fn bound_to(&self, changes: u64) -> Self {
+    pub(super) fn bound_to_cluster(&self, changes: u64) -> Self {
         Self { bound: Some(changes), ..self.clone() }
     }
 
     /// Whether `error` is a cluster change that this handle survives.
-    pub(super) fn outlives(&self, error: &Error) -> bool {
+    pub(super) fn survives_cluster_change(&self, error: &Error) -> bool {
         matches!(error, Error::ClusterChanged) && self.bound.is_none()
     }
 }

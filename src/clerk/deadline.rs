@@ -19,12 +19,12 @@ impl Countdown {
     }
 
     /// The whole time.
-    pub(crate) fn length(&self) -> Duration {
+    pub(crate) fn total(&self) -> Duration {
         self.length
     }
 
     /// The time that is left. [`NEVER`] stays what it is.
-    pub(crate) fn left(&self) -> Duration {
+    pub(crate) fn remaining(&self) -> Duration {
         if self.length == NEVER { NEVER } else { self.length.saturating_sub(self.begun.elapsed()) }
     }
 }

@@ -23,7 +23,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 #[non_exhaustive]
 pub enum Error {
     /// The write may have been applied, or may be applied later. Find out with [`Pending::resolve`].
-    #[error("the outcome is unknown: {}", .0.why())]
+    #[error("the outcome is unknown: {}", .0.cause_message())]
     Unknown(Pending),
     /// This client's session expired while a write was unresolved. Only reading the data shows whether the write was applied.
     /// Later writes open a new session.
@@ -33,7 +33,7 @@ pub enum Error {
     SessionExpired,
     /// No server responded in time. Retry later, or check that a majority of the nodes is up and reachable. For a private map,
     /// the disk is slow or the process was paused.
-    #[error("no answer within {:?}: try again, or allow more time", rounded(*deadline))]
+    #[error("no answer within {:?}: try again, or allow more time", round_up_to_millis(*deadline))]
     NoAnswer {
         /// The call's deadline.
         deadline: Duration,
@@ -96,7 +96,7 @@ pub enum Error {
     Contended,
     /// The body of [`Clerk::transact`](crate::Clerk::transact) took so long that no time was left for its commit. Give the call a
     /// longer deadline.
-    #[error("the transaction took too long to be committed within {:?}: give the call a longer deadline", rounded(*deadline))]
+    #[error("the transaction took too long to be committed within {:?}: give the call a longer deadline", round_up_to_millis(*deadline))]
     #[non_exhaustive]
     DeadlineExceeded {
         /// The call's deadline.
@@ -129,7 +129,7 @@ pub enum Error {
     )]
     ClusterChanged,
     /// The write would grow the map beyond its [quota](crate::Clerk::quota). Reads, locks, and writes that do not grow it still work.
-    #[error("the write would grow the map beyond its quota, {used} of {quota} bytes are used{}", way_out(*set_by))]
+    #[error("the write would grow the map beyond its quota, {used} of {quota} bytes are used{}", quota_advice(*set_by))]
     #[non_exhaustive]
     QuotaExceeded {
         /// The map's size in bytes.
@@ -253,7 +253,7 @@ impl Error {
             Self::Busy(text) => {
                 BUSY_MESSAGES.iter().find(|(_, message)| message == text).map(|(limit, _)| *limit)
             }
-            Self::TooLarge(message) => limit_of(message),
+            Self::TooLarge(message) => limit_from_message(message),
             _ => None,
         }
     }
@@ -311,7 +311,7 @@ impl Error {
 }
 
 /// The end of the message of [`Error::QuotaExceeded`].
-fn way_out(set_by: Option<QuotaSource>) -> String {
+fn quota_advice(set_by: Option<QuotaSource>) -> String {
     let memory = match set_by {
         Some(QuotaSource::Ttls) => {
             return " by TTLs, which stay in memory: delete keys that have one, wait until they expire, or add memory".into();
@@ -325,7 +325,7 @@ fn way_out(set_by: Option<QuotaSource>) -> String {
     format!("{source}: delete keys,{memory} or set a larger quota with `set_quota`")
 }
 
-fn limit_of(text: &str) -> Option<Limit> {
+fn limit_from_message(text: &str) -> Option<Limit> {
     let prefixes = [
         (LimitError::KEY_EMPTY, Limit::KeyEmpty),
         (LimitError::KEY_TOO_LONG, Limit::KeyLength),
@@ -379,7 +379,7 @@ pub fn chain(error: &dyn std::error::Error) -> String {
 }
 
 /// Rounds up to a whole millisecond, because a later step of a call gets only the remainder of the deadline.
-fn rounded(time: Duration) -> Duration {
+fn round_up_to_millis(time: Duration) -> Duration {
     Duration::from_millis(u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX))
 }
 

@@ -12,7 +12,7 @@ use forkguard::atfork::Guard;
 pub(crate) struct ProcessOrigin(Option<Guard>);
 
 impl ProcessOrigin {
-    pub(crate) fn here() -> Self {
+    pub(crate) fn current_process() -> Self {
         Self(Guard::try_new().ok())
     }
 
@@ -33,7 +33,7 @@ pub(crate) struct ProcessBound<T> {
 
 impl<T> ProcessBound<T> {
     pub(crate) fn new(value: T) -> Self {
-        Self { value: Some(value), origin: ProcessOrigin::here() }
+        Self { value: Some(value), origin: ProcessOrigin::current_process() }
     }
 
     #[inline]

@@ -92,7 +92,7 @@ impl From<CallId> for u64 {
 /// An action for the driver.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Output {
-    /// Connect to the server, and report the result with `identify` or `connect_failed`.
+    /// Connect to the server, and report the result with `on_server_info` or `on_connect_failed`.
     Connect(ServerId),
     /// Close the server's connection, and report no further events of it.
     Disconnect(ServerId),
@@ -107,7 +107,7 @@ pub enum Output {
 pub enum UnsentReason {
     /// The connection is up, but its send queue is full.
     NoRoom,
-    /// The connection is gone; a call of `link_down` follows.
+    /// The connection is gone; a call of `on_link_down` follows.
     NoLink,
 }
 
@@ -161,11 +161,11 @@ pub struct ClientMachine {
     /// The unanswered probes of a search for the leader: at most one request for each server.
     probes: BTreeMap<ServerId, u64>,
     requests: IdMap<u64, CallId>,
-    /// The highest log index known to this client, from its own responses or through `saw`.
+    /// The highest log index known to this client, from its own responses or through `raise_seen_index`.
     seen: Index,
     /// The highest log index in this client's own responses.
     seen_in_responses: Index,
-    /// The first call that began after `saw` last reported an index above `seen_in_responses`.
+    /// The first call that began after `raise_seen_index` last reported an index above `seen_in_responses`.
     first_since_saw: CallId,
     /// When the latest quorum-confirmed read began: `seen` covers all writes that were acknowledged before then.
     confirmed: Option<Duration>,
@@ -224,26 +224,32 @@ impl ClientMachine {
     }
 
     /// Takes the pending outputs. Call after every input.
-    pub fn outputs(&mut self) -> Vec<Output> {
+    pub fn take_outputs(&mut self) -> Vec<Output> {
         std::mem::take(&mut self.outputs)
     }
 
-    /// As [`outputs`](Self::outputs), without an allocation: they are exchanged for the `empty` buffer.
-    pub fn move_outputs(&mut self, empty: &mut Vec<Output>) {
+    /// As [`take_outputs`](Self::take_outputs), without an allocation: they are exchanged for the `empty` buffer.
+    pub fn swap_outputs(&mut self, empty: &mut Vec<Output>) {
         std::mem::swap(&mut self.outputs, empty);
     }
 
     /// When `tick` is due at the latest.
-    pub fn wake_at(&self) -> Option<Duration> {
-        let call = self.calls.due_at();
-        let link = Some(()).filter(|()| !self.calls.are_sent() && !self.servers.current_is_up());
-        let link = link.and_then(|()| self.servers.connect_at(self.now));
-        [call, link, self.batches.due_at(), self.opening_due_at(), self.member_refresh.due_at()]
-            .into_iter()
-            .flatten()
-            .chain(self.servers.search_due_at())
-            .min()
-            .filter(|at| *at != NEVER)
+    pub fn next_tick_at(&self) -> Option<Duration> {
+        let call = self.calls.next_timer_at();
+        let link = Some(()).filter(|()| !self.calls.are_all_sent() && !self.servers.current_is_up());
+        let link = link.and_then(|()| self.servers.next_connect_at(self.now));
+        [
+            call,
+            link,
+            self.batches.next_timeout_at(),
+            self.session_open_due_at(),
+            self.member_refresh.next_refresh_at(),
+        ]
+        .into_iter()
+        .flatten()
+        .chain(self.servers.search_due_at())
+        .min()
+        .filter(|at| *at != NEVER)
     }
 
     /// The address of a server; `None` for the in-process node.
@@ -252,18 +258,18 @@ impl ClientMachine {
     }
 
     /// Records the address that the server's name resolved to.
-    pub fn found_at(&mut self, server: ServerId, address: SocketAddr) {
-        self.servers.found_at(server, address);
+    pub fn set_resolved_address(&mut self, server: ServerId, address: SocketAddr) {
+        self.servers.set_resolved_address(server, address);
     }
 
     /// The current handshake timeout for a server.
-    pub fn handshake(&self, server: ServerId) -> Duration {
-        self.servers.handshake(server)
+    pub fn handshake_timeout(&self, server: ServerId) -> Duration {
+        self.servers.handshake_timeout(server)
     }
 
     /// Whether all servers are permanently gone.
-    pub fn has_nobody(&self) -> bool {
-        self.servers.all_gone()
+    pub fn has_no_server_left(&self) -> bool {
+        self.servers.are_all_gone()
     }
 
     /// Whether every server is ruled out by this client's identity or by its pinned cluster id.
@@ -273,20 +279,20 @@ impl ClientMachine {
 
     /// The session that new writes use.
     pub fn session(&self) -> Option<SessionId> {
-        self.numbers.id()
+        self.numbers.session_id()
     }
 
     /// The number of calls that have not ended.
-    pub fn calls_under_way(&self) -> usize {
-        self.calls.iter().filter(|(_, call)| !call.is_parked()).count() + self.batches.writes()
+    pub fn calls_in_flight(&self) -> usize {
+        self.calls.iter().filter(|(_, call)| !call.is_parked()).count() + self.batches.writes_in_flight()
     }
 
     // ---- Calls ----
 
     /// Starts a write.
-    pub fn write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
+    pub fn start_write(&mut self, now: Duration, deadline: Duration, command: Command) -> CallId {
         self.write_in_batch(now, deadline, UnencodedWrite::Command((&command).into())).unwrap_or_else(|| {
-            self.begin(
+            self.start_call(
                 now,
                 deadline,
                 CallKind::Write { number: None, change: WritePayload::Command(command) },
@@ -295,9 +301,14 @@ impl ClientMachine {
     }
 
     /// Starts a transaction.
-    pub fn transact(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
+    pub fn start_transaction(
+        &mut self,
+        now: Duration,
+        deadline: Duration,
+        transaction: Transaction,
+    ) -> CallId {
         self.write_in_batch(now, deadline, UnencodedWrite::Transaction(&transaction)).unwrap_or_else(|| {
-            self.begin(
+            self.start_call(
                 now,
                 deadline,
                 CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
@@ -307,55 +318,55 @@ impl ClientMachine {
 
     /// Starts a transaction that renews TTLs. It gets the next free sequence number ahead of all waiting writes, and is exempt
     /// from the limit on calls: a backlog of writes must not cost the client its locks.
-    pub fn renew(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
+    pub fn start_renewal(&mut self, now: Duration, deadline: Duration, transaction: Transaction) -> CallId {
         let kind = CallKind::Write { number: None, change: WritePayload::Transaction(transaction) };
-        self.insert(now, Call::new(kind, deadline).urgent())
+        self.insert_call(now, Call::new(kind, deadline).into_urgent())
     }
 
     /// Starts a query about the cluster, or an admin request.
-    pub fn ask(&mut self, now: Duration, deadline: Duration, ask: Ask) -> CallId {
-        self.begin(now, deadline, CallKind::NodeInfo(ask))
+    pub fn start_request(&mut self, now: Duration, deadline: Duration, ask: Ask) -> CallId {
+        self.start_call(now, deadline, CallKind::NodeInfo(ask))
     }
 
     /// Closes the session. Done at once if there is none.
     pub fn close_session(&mut self, now: Duration, deadline: Duration) -> CallId {
-        let session = self.numbers.id();
-        self.begin(now, deadline, CallKind::Close(session))
+        let session = self.numbers.session_id();
+        self.start_call(now, deadline, CallKind::Close(session))
     }
 
     /// Retries a call that ended as `Unknown`, with the same sequence number.
-    pub fn resume(&mut self, now: Duration, call: CallId, deadline: Duration) {
-        self.pass_to(now);
-        if let Some(outcome) = self.take_outcome(call) {
-            return self.finish(call, outcome);
+    pub fn resume_unknown_call(&mut self, now: Duration, call: CallId, deadline: Duration) {
+        self.flush_and_advance_time(now);
+        if let Some(outcome) = self.take_parked_outcome(call) {
+            return self.finish_call(call, outcome);
         }
         let Some(parked) = self.calls.get_mut(call).filter(|call| call.is_parked()) else { return };
         // A cluster change has removed its sequence number.
         if parked.doubtful && !parked.is_numbered_write() {
-            return self.finish(call, CallOutcome::Expired);
+            return self.finish_call(call, CallOutcome::Expired);
         }
         // There may be room by now.
         parked.void.iter_mut().for_each(|void| void.is_next = false);
         self.calls.set_deadline(call, deadline);
         self.calls.set_state(call, CallState::Ready);
-        self.pump();
+        self.send_ready_calls();
     }
 
     /// The caller has dropped the call. A write's sequence number is abandoned: the write is executed at most once.
-    pub fn forget(&mut self, now: Duration, call: CallId) {
-        self.pass_to(now);
+    pub fn forget_call(&mut self, now: Duration, call: CallId) {
+        self.flush_and_advance_time(now);
         self.split_batch_of_call(call);
-        self.stop_waiting(call);
-        self.remove(call);
-        self.pump();
+        self.note_abandoned_request(call);
+        self.remove_call(call);
+        self.send_ready_calls();
     }
 
-    fn begin(&mut self, now: Duration, deadline: Duration, kind: CallKind) -> CallId {
-        self.insert(now, Call::new(kind, deadline))
+    fn start_call(&mut self, now: Duration, deadline: Duration, kind: CallKind) -> CallId {
+        self.insert_call(now, Call::new(kind, deadline))
     }
 
-    fn insert(&mut self, now: Duration, call: Call) -> CallId {
-        self.pass_to(now);
+    fn insert_call(&mut self, now: Duration, call: Call) -> CallId {
+        self.flush_and_advance_time(now);
         let id = CallId(self.next_call);
         self.next_call += 1;
         if self.is_read_only && call.kind.changes_map() {
@@ -363,162 +374,162 @@ impl ClientMachine {
             return id;
         }
         // A slow disk must not fail the calls of a private map. Each has a caller that waits, which bounds them.
-        let is_exempt = call.is_urgent() || self.waits_for_ever(call.deadline());
-        if self.calls.len() + self.batches.writes() >= CALLS_MAX && !is_exempt {
+        let is_exempt = call.is_urgent() || self.needs_no_timer(call.deadline());
+        if self.calls.len() + self.batches.writes_in_flight() >= CALLS_MAX && !is_exempt {
             self.outputs.push(Output::Finish(id, CallOutcome::Full(Limit::Calls)));
             return id;
         }
         self.calls.insert(id, call);
-        self.pump();
+        self.send_ready_calls();
         id
     }
 
-    fn remove(&mut self, id: CallId) {
+    fn remove_call(&mut self, id: CallId) {
         let Some(call) = self.calls.remove(id) else { return };
         for request in &call.attempts {
             self.requests.remove(request);
         }
         if let CallKind::Write { number: Some(number), .. } = call.kind {
-            self.numbers.resolved(number);
+            self.numbers.mark_resolved(number);
         }
-        self.holders.ended(&call.kind);
+        self.holders.record_call_end(&call.kind);
     }
 
-    fn finish(&mut self, id: CallId, ending: CallOutcome) {
-        self.remove(id);
+    fn finish_call(&mut self, id: CallId, ending: CallOutcome) {
+        self.remove_call(id);
         self.outputs.push(Output::Finish(id, ending));
     }
 
     // ---- Time ----
 
     /// Sends the open batch, and advances the time. Every input but a batched write calls this first.
-    fn pass_to(&mut self, now: Duration) {
-        self.flush();
+    fn flush_and_advance_time(&mut self, now: Duration) {
+        self.flush_batch();
         self.now = self.now.max(now);
     }
 
     /// Fires the timers that are due.
     pub fn tick(&mut self, now: Duration) {
-        self.pass_to(now);
+        self.flush_and_advance_time(now);
         self.split_due_batches();
-        while let Some(id) = self.calls.take_due(self.now) {
-            self.timer(id);
+        while let Some(id) = self.calls.take_due_timer(self.now) {
+            self.on_call_timer(id);
         }
-        self.check_opening();
-        self.search_if_due();
-        self.learn_if_due();
-        self.pump();
+        self.check_session_open_timeout();
+        self.search_for_leader_if_due();
+        self.refresh_members_if_due();
+        self.send_ready_calls();
     }
 
-    fn timer(&mut self, id: CallId) {
+    fn on_call_timer(&mut self, id: CallId) {
         let Some(call) = self.calls.get(id) else { return };
         if call.deadline() <= self.now {
-            self.stop_waiting(id);
-            return self.give_up(id);
+            self.note_abandoned_request(id);
+            return self.end_without_response(id);
         }
         match *call.state() {
             CallState::Pausing(_) => self.calls.set_state(id, CallState::Ready),
-            CallState::Sent { server, at, .. } => self.check_attempt(id, server, at),
+            CallState::Sent { server, at, .. } => self.check_attempt_timeout(id, server, at),
             // In these states the only timer is the deadline.
             CallState::Ready | CallState::Blocked | CallState::Parked => {}
         }
     }
 
     /// The call ends without a response, which may make its server suspect.
-    fn stop_waiting(&mut self, id: CallId) {
+    fn note_abandoned_request(&mut self, id: CallId) {
         if let Some(&CallState::Sent { server, .. }) = self.calls.get(id).map(Call::state) {
-            self.servers.gave_up(self.now, server);
+            self.servers.record_abandoned_request(self.now, server);
         }
     }
 
-    fn check_attempt(&mut self, id: CallId, server: ServerId, at: Duration) {
-        if let Some(check) = self.servers.patience(self.now, server, at) {
+    fn check_attempt_timeout(&mut self, id: CallId, server: ServerId, at: Duration) {
+        if let Some(check) = self.servers.next_attempt_check_at(self.now, server, at) {
             return self.calls.set_state(id, CallState::Sent { server, at, check });
         }
         if let Some(call) = self.calls.get_mut(id) {
             call.doubtful = true;
         }
         if server == self.servers.current() {
-            self.recall_waiting(server);
+            self.resend_long_polls(server);
         }
-        self.servers.leave(self.now, server);
+        self.servers.switch_away_from(self.now, server);
         self.calls.set_state(id, CallState::Ready);
     }
 
     /// Resends the long polls that wait at a silent server. They would otherwise notice the silence only when their wait is over.
-    fn recall_waiting(&mut self, silent: ServerId) {
+    fn resend_long_polls(&mut self, silent: ServerId) {
         let waits = |call: &Call| matches!(*call.state(), CallState::Sent { server, at, .. } if server == silent && at > self.now);
         let waiting: Vec<_> = self.calls.iter().filter(|(_, call)| waits(call)).map(|(id, _)| id).collect();
         waiting.into_iter().for_each(|id| self.calls.set_state(id, CallState::Ready));
     }
 
     /// Pauses the call with exponential backoff.
-    fn pause_longer(&mut self, id: CallId) {
+    fn back_off(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let pause = BUSY_BACKOFF.0 * 2u32.saturating_pow(call.pauses.min(5));
         call.pauses = call.pauses.saturating_add(1);
-        self.pause(id, pause.min(BUSY_BACKOFF.1));
+        self.pause_call(id, pause.min(BUSY_BACKOFF.1));
     }
 
-    fn pause(&mut self, id: CallId, pause: Duration) {
+    fn pause_call(&mut self, id: CallId, pause: Duration) {
         self.calls.set_state(id, CallState::Pausing(self.now + pause));
     }
 
     // ---- Sending ----
 
     /// Sends whatever can be sent.
-    fn pump(&mut self) {
-        if self.calls.are_sent() {
+    fn send_ready_calls(&mut self) {
+        if self.calls.are_all_sent() {
             return;
         }
         if !self.servers.current_is_up() {
-            self.outputs.extend(self.servers.connect(self.now).map(Output::Connect));
+            self.outputs.extend(self.servers.next_to_connect(self.now).map(Output::Connect));
         }
-        if self.servers.all_gone() {
-            return self.stop_all();
+        if self.servers.are_all_gone() {
+            return self.fail_calls_as_stopped();
         }
         if !self.servers.current_is_up() {
             return;
         }
-        self.unblock();
+        self.unblock_writes();
         while let Some(id) = self.calls.first_ready() {
-            self.send(id);
+            self.send_call(id);
         }
-        self.open_session();
+        self.open_session_if_needed();
     }
 
-    fn send(&mut self, id: CallId) {
-        let Some(body) = self.question(id) else { return };
-        let (server, request) = (self.server_for(id), self.draw_request());
-        let (body, is_since_0_4) = self.readable_by(server, body);
+    fn send_call(&mut self, id: CallId) {
+        let Some(body) = self.request_body_for(id) else { return };
+        let (server, request) = (self.choose_server(id), self.next_request_id());
+        let (body, is_since_0_4) = self.downgrade_request_for(server, body);
         // An old server's refusal would not name the request that it means, and would put other calls in doubt.
         if body.is_since_0_3() && !self.servers.is_since_0_3(server) || body.is_since_0_4() && !is_since_0_4 {
-            return self.finish(
+            return self.finish_call(
                 id,
                 CallOutcome::NotDone(Refusal::AdminRequest(AdminError::Older { ids: Vec::new() })),
             );
         }
-        let is_unidentified = self.is_unidentified(server);
-        let body = if is_unidentified { cluster::confirmed(body) } else { body };
+        let is_unidentified = self.has_unknown_cluster_id(server);
+        let body = if is_unidentified { cluster::as_linearizable_read(body) } else { body };
         let Some(call) = self.calls.get_mut(id) else { return };
         call.is_bound |= !is_unidentified;
-        call.sent(request, &body);
-        let body = turns::in_turn(body, call.turn.filter(|_| is_since_0_4));
-        self.holders.asked(&call.kind, request);
+        call.record_attempt(request, &body);
+        let body = turns::with_turn_ticket(body, call.turn.filter(|_| is_since_0_4));
+        self.holders.record_request(&call.kind, request);
         self.requests.insert(request, id);
         // A long poll's response is not due before its wait is over.
-        let at = self.now + call.kind.wait();
-        self.calls.set_state(id, CallState::Sent { server, at, check: self.first_check(at) });
+        let at = self.now + call.kind.long_poll_wait();
+        self.calls.set_state(id, CallState::Sent { server, at, check: self.first_silence_check_at(at) });
         if at == self.now {
-            self.servers.asked(self.now, server);
+            self.servers.record_request(self.now, server);
         }
         self.outputs.push(Output::Send(server, Request { id: request, body }));
     }
 
     /// The request for this call. `None`: the call waits for a sequence number, or has ended.
-    fn question(&mut self, id: CallId) -> Option<Ask> {
+    fn request_body_for(&mut self, id: CallId) -> Option<Ask> {
         match &self.calls.get(id)?.kind {
-            CallKind::Write { .. } => self.numbered_write(id),
+            CallKind::Write { .. } => self.write_request_body(id),
             CallKind::Read { query, .. } => Some(Ask::Read(query.clone())),
             CallKind::ReadAt { query, at_least, .. } => {
                 Some(Ask::ReadAt { at_least: *at_least, query: query.clone() })
@@ -527,33 +538,33 @@ impl ClientMachine {
             CallKind::Stale { query, .. } => Some(Ask::Stale(query.clone())),
             CallKind::Close(Some(session)) => Some(Ask::Close { session: *session }),
             CallKind::Close(None) => {
-                self.finish(id, CallOutcome::Done(Answer::Closed));
+                self.finish_call(id, CallOutcome::Done(Answer::Closed));
                 None
             }
         }
     }
 
-    fn draw_request(&mut self) -> u64 {
+    fn next_request_id(&mut self) -> u64 {
         self.next_request += 1;
         self.next_request - 1
     }
 
     /// Reports that a request was not sent: once for each of its [`ids`](Request::ids). It cannot have had an effect, so it does not make its call doubtful.
-    pub fn unsent(&mut self, now: Duration, request: u64, why: UnsentReason) {
-        self.pass_to(now);
+    pub fn on_request_unsent(&mut self, now: Duration, request: u64, why: UnsentReason) {
+        self.flush_and_advance_time(now);
         self.split_batch_of_request(request);
-        self.opening_unsent(request);
+        self.on_session_open_unsent(request);
         let Some(id) = self.requests.remove(&request) else { return };
         let Some(call) = self.calls.get_mut(id) else { return };
         let latest = call.attempts.last() == Some(&request);
-        call.rule_out(request);
+        call.rule_out_attempt(request);
         if !call.is_sent() || !latest {
             return;
         }
         match why {
             UnsentReason::NoRoom => {
-                call.set_back(CallOutcome::Full(Limit::Sending));
-                self.pause_longer(id);
+                call.set_fallback(CallOutcome::Full(Limit::Sending));
+                self.back_off(id);
             }
             UnsentReason::NoLink => self.calls.set_state(id, CallState::Ready),
         }

@@ -11,7 +11,7 @@ use raftmap_storage::types::NodeId;
 use super::deadline::Countdown;
 use super::error::{Error, Result};
 use super::machine::CallOutcome;
-use super::{Clerk, ForgetOnDrop, unexpected};
+use super::{Clerk, ForgetOnDrop, unexpected_response};
 use crate::kv::Limits;
 use crate::wire::client::{Answer, Ask, Refusal};
 use crate::wire::cluster::ClusterUuid;
@@ -87,7 +87,7 @@ impl From<AdminError> for MemberError {
 }
 
 impl MemberError {
-    fn of(refusal: AdminError, has_begun: bool) -> Self {
+    fn from_refusal(refusal: AdminError, has_begun: bool) -> Self {
         match refusal {
             AdminError::NoMajority { .. } | AdminError::Refused(_) if has_begun => {
                 Self::RefusedLate { why: refusal.to_string() }
@@ -118,12 +118,15 @@ impl Clerk {
         let end = Countdown::start(self.deadline);
         loop {
             // Only the leader serves a read index, so this directs the next request to the leader.
-            let left = self.with_deadline(end.left());
+            let left = self.with_deadline(end.remaining());
             left.read_index().await?;
-            match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Members)).await? {
+            match left
+                .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::Members))
+                .await?
+            {
                 Answer::Members(members) if members.leader == Some(members.node) => return Ok(*members),
                 Answer::Members(_) => tokio::time::sleep(POLL_INTERVAL).await,
-                other => return Err(unexpected(&other)),
+                other => return Err(unexpected_response(&other)),
             }
         }
     }
@@ -148,11 +151,11 @@ impl Clerk {
     pub async fn wait_voter(&self, id: u64, timeout: Duration) -> Result<Members, MemberError> {
         let (end, mut unfinished) = (Countdown::start(timeout), None);
         loop {
-            let members = match self.with_deadline(end.left()).members().await {
+            let members = match self.with_deadline(end.remaining()).members().await {
                 Ok(members) => members,
                 // What the change was waiting for is more informative than the timeout of the last poll.
                 Err(error) => {
-                    return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error.into()));
+                    return Err(unfinished.filter(|_| end.remaining().is_zero()).unwrap_or(error.into()));
                 }
             };
             // Up to version 0.3.0 a leader lists a voter before the change is final. Another joiner is not waited for.
@@ -164,7 +167,7 @@ impl Clerk {
                 (Some(_), Some(change)) => change.clone(),
                 (Some(_), None) => format!("node {id} to ask for a vote"),
             };
-            if end.left() <= POLL_INTERVAL {
+            if end.remaining() <= POLL_INTERVAL {
                 return Err(MemberError::Unfinished { waits_for });
             }
             unfinished = Some(MemberError::Unfinished { waits_for });
@@ -186,16 +189,19 @@ impl Clerk {
     /// As [`members`](Self::members).
     pub async fn limits(&self) -> Result<Limits> {
         let end = Countdown::start(self.deadline);
-        let left = || self.with_deadline(end.left());
+        let left = || self.with_deadline(end.remaining());
         loop {
             // Directs the client to a member with a log: an empty node does not know the limits.
             left().read_index().await?;
-            match left().call(|machine, now, deadline| machine.ask(now, deadline, Ask::NodeInfo)).await? {
+            match left()
+                .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::NodeInfo))
+                .await?
+            {
                 Answer::NodeInfo(about) => match about.limits {
                     Some(limits) => return Ok(limits),
                     None => tokio::time::sleep(POLL_INTERVAL).await,
                 },
-                other => return Err(unexpected(&other)),
+                other => return Err(unexpected_response(&other)),
             }
         }
     }
@@ -215,7 +221,7 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn remove_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.members_after(AdminRequest::Remove(NodeId(id))).await
+        self.change_and_list_members(AdminRequest::Remove(NodeId(id))).await
     }
 
     /// Allows a removed node to rejoin. It joins when it is started with an empty data directory.
@@ -232,10 +238,10 @@ impl Clerk {
     /// # Errors
     /// See [`MemberError`].
     pub async fn allow_member(&self, id: u64) -> Result<Members, MemberError> {
-        self.members_after(AdminRequest::Allow(NodeId(id))).await
+        self.change_and_list_members(AdminRequest::Allow(NodeId(id))).await
     }
 
-    async fn members_after(&self, admin_request: AdminRequest) -> Result<Members, MemberError> {
+    async fn change_and_list_members(&self, admin_request: AdminRequest) -> Result<Members, MemberError> {
         self.admin_request(admin_request).await?;
         // The change is done, but a plain call error would imply that nothing was.
         let unlisted =
@@ -262,17 +268,17 @@ impl Clerk {
         // The client names each target, so that a retry does not make the new leader transfer leadership too.
         let candidates = match to {
             Some(to) => vec![to],
-            None => successors(&self.members().await?),
+            None => transfer_candidates(&self.members().await?),
         };
         let (mut has_begun, mut refusal) = (false, AdminError::Refused("no other voter answers".into()));
         for to in candidates {
-            let (left, request) = (self.with_deadline(end.left()), AdminRequest::Lead(Some(NodeId(to))));
+            let (left, request) = (self.with_deadline(end.remaining()), AdminRequest::Lead(Some(NodeId(to))));
             match left.repeat_until_final(request, &mut has_begun).await? {
                 Some(error) => refusal = error,
                 None => return Ok(to),
             }
         }
-        Err(MemberError::of(refusal, has_begun))
+        Err(MemberError::from_refusal(refusal, has_begun))
     }
 
     /// Revokes a key, and returns once that is final: members refuse new connections with it, and close existing ones. `key` is
@@ -298,7 +304,7 @@ impl Clerk {
     pub async fn admin_request(&self, admin_request: AdminRequest) -> Result<(), MemberError> {
         let mut has_begun = false;
         let refusal = self.repeat_until_final(admin_request, &mut has_begun).await?;
-        refusal.map_or(Ok(()), |refusal| Err(MemberError::of(refusal, has_begun)))
+        refusal.map_or(Ok(()), |refusal| Err(MemberError::from_refusal(refusal, has_begun)))
     }
 
     /// Returns the refusal, if the request ends with one. Sets `has_begun` once the request may have had an effect.
@@ -310,13 +316,13 @@ impl Clerk {
         let end = Countdown::start(self.deadline);
         let mut unfinished = has_begun.then(|| AdminError::UnderWay { waits_for: "a leader".into() });
         loop {
-            let left = self.with_deadline(end.left());
+            let left = self.with_deadline(end.remaining());
             match left.admin_request_once(admin_request.clone()).await {
                 Ok(Some(error @ AdminError::UnderWay { .. })) => {
                     *has_begun |= error.may_have_taken_effect();
-                    if end.left() <= POLL_INTERVAL {
+                    if end.remaining() <= POLL_INTERVAL {
                         // The last attempt may have had no time for a response.
-                        return Err(unfinished.filter(|_| end.left().is_zero()).unwrap_or(error).into());
+                        return Err(unfinished.filter(|_| end.remaining().is_zero()).unwrap_or(error).into());
                     }
                     unfinished = Some(error);
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -332,37 +338,41 @@ impl Clerk {
 
     /// The cluster id that the server of the last call reports. Versions up to 0.2.0 report none.
     pub(crate) async fn reported_cluster_id(&self) -> Result<Option<ClusterUuid>> {
-        match self.call(|machine, now, deadline| machine.ask(now, deadline, Ask::ClusterInfo)).await {
+        match self
+            .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::ClusterInfo))
+            .await
+        {
             Ok(Answer::ClusterInfo(info)) => Ok(info.cluster_id),
-            Ok(other) => Err(unexpected(&other)),
+            Ok(other) => Err(unexpected_response(&other)),
             Err(Error::Unsupported(_)) => Ok(None),
             Err(error) => Err(error),
         }
     }
 
     /// Adds a member's address to the client's list of servers.
-    pub(crate) fn meet(&self, member: &Address) {
-        self.shared.act(|state, _| state.machine.meet(member));
+    pub(crate) fn add_server(&self, member: &Address) {
+        self.shared.apply_input(|state, _| state.machine.add_server(member));
     }
 
     /// Sends an admin request to the leader once. Returns why it is not fulfilled yet; `None`: it is.
     pub(crate) async fn admin_request_once(&self, admin_request: AdminRequest) -> Result<Option<AdminError>> {
-        let (id, ending) =
-            self.begin(|machine, now, deadline| machine.ask(now, deadline, Ask::AdminRequest(admin_request)));
+        let (id, ending) = self.start_call(|machine, now, deadline| {
+            machine.start_request(now, deadline, Ask::AdminRequest(admin_request))
+        });
         let _guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
-        match ending.await.map_err(|_| self.why_gone())? {
+        match ending.await.map_err(|_| self.shutdown_error())? {
             CallOutcome::Done(Answer::Granted) => Ok(None),
             CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. })) if self.is_private() => {
                 Ok(Some(AdminError::UnderWay { waits_for: "the disk".into() }))
             }
             CallOutcome::NotDone(Refusal::AdminRequest(error)) => Ok(Some(error)),
-            ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected(&answer))),
+            ending => ending.into_result(self.deadline).and_then(|answer| Err(unexpected_response(&answer))),
         }
     }
 }
 
 /// The candidates for a leadership transfer: the other voters that respond, the most up-to-date first.
-fn successors(members: &Members) -> Vec<u64> {
+fn transfer_candidates(members: &Members) -> Vec<u64> {
     let others = members.members.iter().filter(|member| Some(member.id) != members.leader);
     let voters = others.filter(|member| member.role == MemberRole::Voter);
     let mut heard: Vec<_> =
@@ -401,7 +411,7 @@ mod tests {
             ..MemberStatus::default()
         };
         let members = (1..).zip(others).map(member).collect();
-        assert_eq!(successors(&Members { leader: Some(1), members, ..Members::default() }), [3, 2]);
+        assert_eq!(transfer_candidates(&Members { leader: Some(1), members, ..Members::default() }), [3, 2]);
     }
 
     #[test]
@@ -413,7 +423,7 @@ mod tests {
         ] {
             let has_begun = AdminError::UnderWay { waits_for: waits_for.into() }.may_have_taken_effect();
             for refusal in [AdminError::NoMajority { heard: Vec::new() }, AdminError::Refused("no".into())] {
-                let message = MemberError::of(refusal, has_begun).to_string();
+                let message = MemberError::from_refusal(refusal, has_begun).to_string();
                 assert_eq!(message.contains("nothing was changed"), is_unchanged, "{message}");
             }
         }

@@ -110,22 +110,22 @@ pub struct Clerk {
 impl Clerk {
     /// A client of these servers. The first call connects, with the certificate of `connector`.
     pub(crate) fn new(servers: Vec<ServerAddress>, connector: Connector) -> Self {
-        let mut machine = ClientMachine::with_random(servers, WINDOW, random);
-        machine.keep_up();
-        Self::of(machine, connector)
+        let mut machine = ClientMachine::with_random(servers, WINDOW, random_u64);
+        machine.start_member_refresh();
+        Self::from_machine(machine, connector)
     }
 
     /// The client of a private map, whose calls have no deadline unless one is set.
-    pub(crate) fn private(connector: Connector) -> Self {
+    pub(crate) fn for_private_map(connector: Connector) -> Self {
         let mut machine =
-            ClientMachine::with_random(vec![ServerAddress::Local { alias: None }], WINDOW, random);
+            ClientMachine::with_random(vec![ServerAddress::Local { alias: None }], WINDOW, random_u64);
         machine.make_private();
-        Self { deadline: NEVER, is_private: true, ..Self::of(machine, connector) }
+        Self { deadline: NEVER, is_private: true, ..Self::from_machine(machine, connector) }
     }
 
-    fn of(machine: ClientMachine, connector: Connector) -> Self {
+    fn from_machine(machine: ClientMachine, connector: Connector) -> Self {
         let shared = ClientCore::start(machine, connector);
-        flush::start(&shared, FlushRoute::Remote, &Handle::current());
+        flush::start_flush_task(&shared, FlushRoute::Remote, &Handle::current());
         Self {
             shared: ProcessBound::new(shared),
             deadline: DEFAULT_DEADLINE,
@@ -149,37 +149,37 @@ impl Clerk {
 
     /// Makes every write of this client fail with [`Error::ReadOnly`].
     pub(crate) fn refuse_writes(&self) {
-        self.shared.act(|state, _| state.machine.refuse_writes());
+        self.shared.apply_input(|state, _| state.machine.refuse_writes());
     }
 
     /// A handle for the client's own requests, which try another server after `deadline`. A private map has no other.
-    pub(super) fn with_own_deadline(&self, deadline: Duration) -> Self {
+    pub(super) fn with_internal_deadline(&self, deadline: Duration) -> Self {
         self.with_deadline(if self.is_private { NEVER } else { deadline })
     }
 
     /// Has the node's own runtime flush the write batches that go to the in-process node.
     pub(crate) fn flush_in_process_on(&self, runtime: &Handle) {
-        flush::start(&self.shared, FlushRoute::InProcess, runtime);
+        flush::start_flush_task(&self.shared, FlushRoute::InProcess, runtime);
     }
 
     /// Lets blocking callers run this replica on their own threads.
-    pub(crate) fn run_inline(&self, replica: Weak<dyn InlineReplica>) {
+    pub(crate) fn set_inline_replica(&self, replica: Weak<dyn InlineReplica>) {
         let _set_once = self.shared.replica.set(replica);
     }
 
     /// Lets reads use the map that the in-process node lends.
-    pub(crate) fn read_from(&self, shelf: Arc<LentMapCell>) {
+    pub(crate) fn set_lent_map_cell(&self, shelf: Arc<LentMapCell>) {
         self.shared.borrower.attach(shelf);
     }
 
     /// Attaches the in-process node as the client's first server.
-    pub(crate) fn attach(&self, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
-        self.shared.attach(local);
+    pub(crate) fn attach_local_node(&self, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
+        self.shared.attach_local_node(local);
     }
 
     /// Tells the client which node the in-process one is, and its timing: that node sends no welcome.
-    pub(crate) fn greet_own_node(&self, node: NodeId, timing: ServerTiming) {
-        self.shared.act(|state, _| state.machine.greeted(ServerId(0), node, Some(timing)));
+    pub(crate) fn set_local_node_timing(&self, node: NodeId, timing: ServerTiming) {
+        self.shared.apply_input(|state, _| state.machine.on_welcome(ServerId(0), node, Some(timing)));
     }
 
     /// A handle to the same client, with another deadline for its calls. With `Duration::MAX` they have none, which is the
@@ -212,21 +212,21 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline. The session may have been closed anyway; if not, it expires.
     pub async fn close_session(&self) -> Result<()> {
-        self.call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
+        self.run_call(|machine, now, deadline| machine.close_session(now, deadline)).await.map(drop)
     }
 
-    async fn call(
+    async fn run_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> Result<Answer> {
-        let (id, ending) = self.begin(begin);
+        let (id, ending) = self.start_call(begin);
         let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
-        let ending = ending.await.map_err(|_| self.why_gone())?;
-        guard.keep();
+        let ending = ending.await.map_err(|_| self.shutdown_error())?;
+        guard.disarm();
         ending.into_result(self.deadline)
     }
 
-    fn begin(
+    fn start_call(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration) -> CallId,
     ) -> (CallId, oneshot::Receiver<CallOutcome>) {
@@ -240,8 +240,8 @@ impl Clerk {
                 let _received_below = sender.send(CallOutcome::NotDone(Refusal::Stopping));
                 return;
             }
-            if !state.machine.own_node_has_id() {
-                state.identify_own_node(now);
+            if !state.machine.local_node_has_cluster_id() {
+                state.identify_local_node(now);
             }
             if self.bound.is_some_and(|changes| changes != state.machine.cluster_changes()) {
                 let _received_below = sender.send(CallOutcome::ClusterChanged);
@@ -249,13 +249,13 @@ impl Clerk {
             }
             id = begin(&mut state.machine, now, now.saturating_add(self.deadline));
             if self.bound.is_some() {
-                state.machine.bind(id);
+                state.machine.bind_to_cluster(id);
             }
             state.callers.insert(id, sender);
         };
         match self.has_deadline() || self.is_forked() {
-            true => self.shared.act(input),
-            false => self.shared.act_and_serve(input),
+            true => self.shared.apply_input(input),
+            false => self.shared.apply_input_and_run_replica(input),
         }
         (id, receiver)
     }
@@ -288,16 +288,16 @@ impl std::fmt::Debug for Clerk {
     }
 }
 
-fn too_large(error: &LimitError) -> Error {
+fn too_large_error(error: &LimitError) -> Error {
     Error::TooLarge(error.to_string())
 }
 
-fn unexpected(response: &impl std::fmt::Debug) -> Error {
+fn unexpected_response(response: &impl std::fmt::Debug) -> Error {
     Error::Protocol(format!("unexpected response from the server: {response:?}"))
 }
 
 /// Asks the operating system each time: an in-process generator would repeat its numbers in a clone of the process.
-fn random() -> u64 {
+fn random_u64() -> u64 {
     getrandom::u64().unwrap_or_else(|_| RandomState::new().build_hasher().finish())
 }
 
@@ -312,7 +312,7 @@ struct ForgetOnDrop<'a> {
 }
 
 impl ForgetOnDrop<'_> {
-    fn keep(mut self) {
+    fn disarm(mut self) {
         self.id = None;
     }
 }
@@ -320,7 +320,7 @@ impl ForgetOnDrop<'_> {
 impl Drop for ForgetOnDrop<'_> {
     fn drop(&mut self) {
         if let Some(id) = self.id {
-            self.shared.forget(id);
+            self.shared.forget_call(id);
         }
     }
 }

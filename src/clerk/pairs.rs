@@ -7,7 +7,7 @@ use std::task::{Context, Poll, ready};
 use futures_core::Stream;
 
 use super::error::Result;
-use super::{Clerk, Snapshot, unexpected};
+use super::{Clerk, Snapshot, unexpected_response};
 use crate::kv::{Keys, PAGE_PAIRS, Page, Pair, Scan, SnapshotRead, SnapshotResponse};
 use crate::wire::client::Answer;
 
@@ -71,13 +71,13 @@ impl Clerk {
     /// A page in descending key order. A server reads backwards only in a read snapshot.
     async fn scan_back(&self, scan: Scan) -> Result<Page> {
         let lent = self
-            .lent_state(&scan)
+            .lent_map_for_scan(&scan)
             .await?
-            .and_then(|loan| self.read_state(&loan, SnapshotRead::PageBack, scan.clone()));
+            .and_then(|loan| self.read_page_from_loan(&loan, SnapshotRead::PageBack, scan.clone()));
         match lent {
             Some(Answer::Snapshot { response: SnapshotResponse::Page(page), .. }) => Ok(page),
-            Some(other) => Err(unexpected(&other)),
-            None => self.snapshot().await?.page(SnapshotRead::PageBack(scan)).await,
+            Some(other) => Err(unexpected_response(&other)),
+            None => self.snapshot().await?.read_page(SnapshotRead::PageBack(scan)).await,
         }
     }
 }
@@ -122,11 +122,11 @@ impl PageSource {
         }
     }
 
-    async fn page(self, scan: Scan) -> Result<Page> {
+    async fn fetch_page(self, scan: Scan) -> Result<Page> {
         match self {
             Self::Map(clerk) => clerk.scan(scan).await,
             Self::MapBack(clerk) => clerk.scan_back(scan).await,
-            Self::Snapshot(snapshot, read) => snapshot.page(read(scan)).await,
+            Self::Snapshot(snapshot, read) => snapshot.read_page(read(scan)).await,
         }
     }
 }
@@ -149,7 +149,7 @@ impl Stream for Pairs {
             }
             let Some(next) = scan.as_mut() else { break };
             next.limit = next.limit.min(u32::try_from(*wanted).unwrap_or(u32::MAX));
-            let fetch = fetching.get_or_insert_with(|| Box::pin(source.clone().page(next.clone())));
+            let fetch = fetching.get_or_insert_with(|| Box::pin(source.clone().fetch_page(next.clone())));
             let fetched = ready!(fetch.as_mut().poll(context));
             *fetching = None;
             let (asked, fetched) = (scan.take(), fetched?);

@@ -6,7 +6,7 @@ use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
 use super::machine::{CallId, CallOutcome};
-use super::writes::{Written, written};
+use super::writes::{Written, into_written};
 use super::{Clerk, ForgetOnDrop};
 use crate::wire::client::Answer;
 
@@ -35,7 +35,7 @@ pub(super) enum UnknownCause {
 
 impl UnknownCause {
     /// Why the outcome is unknown, and what to do.
-    pub(super) fn why(self) -> &'static str {
+    pub(super) fn message(self) -> &'static str {
         match self {
             UnknownCause::Deadline => {
                 "the deadline passed after the write had been sent; resolve its Pending to learn the outcome"
@@ -51,8 +51,8 @@ impl UnknownCause {
 }
 
 impl Pending {
-    pub(crate) fn why(&self) -> &'static str {
-        self.doubt.why()
+    pub(crate) fn cause_message(&self) -> &'static str {
+        self.doubt.message()
     }
 
     /// Retries the write with the same sequence number, for at most `deadline`. This executes the write only if it was not
@@ -81,20 +81,20 @@ impl Pending {
     /// For a transaction the reply is [`Reply::Put`](crate::Reply::Put) if it was applied, and
     /// [`Reply::Mismatch`](crate::Reply::Mismatch) if a condition was not met. [`transacted`](Self::transacted) tells more.
     pub async fn resolve(self, deadline: Duration) -> Result<Written> {
-        self.ask_again(deadline).await.and_then(written)
+        self.retry(deadline).await.and_then(into_written)
     }
 
-    pub(super) async fn ask_again(mut self, deadline: Duration) -> Result<Answer> {
+    pub(super) async fn retry(mut self, deadline: Duration) -> Result<Answer> {
         let Some(id) = self.id.take() else { return Err(Error::Stopped) };
         let clerk = self.clerk.with_deadline(deadline).resolving(Duration::ZERO);
-        clerk.finish_write((id, clerk.resume(id, deadline))).await
+        clerk.finish_write((id, clerk.resume_call(id, deadline))).await
     }
 }
 
 impl Drop for Pending {
     fn drop(&mut self) {
         if let Some(id) = self.id.take() {
-            self.clerk.shared.forget(id);
+            self.clerk.shared.forget_call(id);
         }
     }
 }
@@ -119,16 +119,16 @@ impl Clerk {
         Self { resolves_for: timeout, ..self.clone() }
     }
 
-    fn resume(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<CallOutcome> {
+    fn resume_call(&self, id: CallId, deadline: Duration) -> oneshot::Receiver<CallOutcome> {
         let (sender, receiver) = oneshot::channel();
-        self.shared.act(|state, now| {
+        self.shared.apply_input(|state, now| {
             // Also a closed client, which has no outputs, tells what it knows.
-            if let Some(outcome) = state.machine.take_outcome(id) {
+            if let Some(outcome) = state.machine.take_parked_outcome(id) {
                 let _received_below = sender.send(outcome);
                 return;
             }
             state.callers.insert(id, sender);
-            state.machine.resume(now, id, now.saturating_add(deadline));
+            state.machine.resume_unknown_call(now, id, now.saturating_add(deadline));
         });
         receiver
     }
@@ -141,11 +141,11 @@ impl Clerk {
         let guard = ForgetOnDrop { shared: &self.shared, id: Some(id) };
         let mut ending = ending.await;
         if matches!(ending, Ok(CallOutcome::Unknown)) && !self.resolves_for.is_zero() {
-            ending = self.resume(id, self.resolves_for).await;
+            ending = self.resume_call(id, self.resolves_for).await;
         }
-        guard.keep();
+        guard.disarm();
         let doubt = match ending {
-            Ok(CallOutcome::Unknown) if self.shared.has_nobody() => UnknownCause::Stopped,
+            Ok(CallOutcome::Unknown) if self.shared.has_no_server_left() => UnknownCause::Stopped,
             Ok(CallOutcome::Unknown) => UnknownCause::Deadline,
             Ok(ending) => return ending.into_result(self.deadline),
             Err(_) if self.is_forked() => return Err(Error::Forked),

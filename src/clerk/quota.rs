@@ -2,7 +2,7 @@
 
 use super::deadline::Countdown;
 use super::error::Result;
-use super::{Clerk, MemberError, unexpected};
+use super::{Clerk, MemberError, unexpected_response};
 use crate::wire::client::{Answer, Ask, Metrics};
 use crate::wire::members::AdminRequest;
 use crate::wire::quota::{Quota, QuotaSource};
@@ -22,17 +22,19 @@ impl Clerk {
         let end = Countdown::start(self.deadline);
         // Only the leader serves a read index, so this directs the next request to the leader.
         self.read_index().await?;
-        let left = self.with_deadline(end.left());
-        let mut quota =
-            match left.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Quota)).await? {
-                Answer::Quota(quota) => quota,
-                other => return Err(unexpected(&other)),
-            };
+        let left = self.with_deadline(end.remaining());
+        let mut quota = match left
+            .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::Quota))
+            .await?
+        {
+            Answer::Quota(quota) => quota,
+            other => return Err(unexpected_response(&other)),
+        };
         quota.set_by = match quota.set {
             Some(_) => Some(QuotaSource::Setting),
-            None => {
-                QuotaSource::from_counters(&self.with_deadline(end.left()).server_metrics().await?.counters)
-            }
+            None => QuotaSource::from_counters(
+                &self.with_deadline(end.remaining()).server_metrics().await?.counters,
+            ),
         };
         Ok(quota)
     }
@@ -40,9 +42,12 @@ impl Clerk {
     /// The counters of the server that this client is directed to: after a linearizable read, the leader.
     #[doc(hidden)]
     pub async fn server_metrics(&self) -> Result<Metrics> {
-        match self.call(|machine, now, deadline| machine.ask(now, deadline, Ask::Metrics)).await? {
+        match self
+            .run_call(|machine, now, deadline| machine.start_request(now, deadline, Ask::Metrics))
+            .await?
+        {
             Answer::Metrics(metrics) => Ok(metrics),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -73,6 +78,6 @@ impl Clerk {
         let end = Countdown::start(self.deadline);
         // Checks the leader's version first: an old leader would not understand the admin request, and would not report that.
         self.quota().await?;
-        self.with_deadline(end.left()).admin_request(AdminRequest::Quota(bytes)).await
+        self.with_deadline(end.remaining()).admin_request(AdminRequest::Quota(bytes)).await
     }
 }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 use super::error::{Error, Limit, Result};
 use super::machine::CLOSE_TIMEOUT;
 use super::pairs::{PageSource, Pairs};
-use super::transaction::calls::{check_read_size, values_too_long};
-use super::{Clerk, Reads, copy, random, unexpected};
+use super::transaction::calls::{check_read_size, values_too_long_error};
+use super::{Clerk, Reads, copy, random_u64, unexpected_response};
 use crate::kv::{
     Keys, Page, ReadSnapshotId, Scan, SnapshotRead, SnapshotRequest, SnapshotResponse, Versioned, WantedKey,
 };
@@ -55,9 +55,9 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get). [`Error::Busy`]: the member holds 4,096 snapshots. [`Error::Unsupported`]: it is too old.
     pub async fn snapshot(&self) -> Result<Snapshot> {
-        let (clerk, token) = (self.with_one_cluster(), random());
+        let (clerk, token) = (self.with_one_cluster(), random_u64());
         let mut opening = OpeningGuard { clerk: self, token, taken: None };
-        match clerk.read(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
+        match clerk.run_query(Query::Snapshot(SnapshotRequest::Open { token }.into()), self.reads).await? {
             Answer::Snapshot { index, response: SnapshotResponse::Opened } => {
                 let id = *opening.taken.insert(ReadSnapshotId { index, token });
                 Ok(Snapshot { open: Arc::new(OpenReadSnapshot { clerk, id }), prefix: self.prefix.clone() })
@@ -65,7 +65,7 @@ impl Clerk {
             Answer::Snapshot { response: SnapshotResponse::TooMany, .. } => {
                 Err(Error::busy(Limit::Snapshots))
             }
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -74,11 +74,13 @@ impl Clerk {
     /// # Errors
     /// As [`snapshot`](Self::snapshot) and [`Snapshot::count`].
     pub async fn count(&self, keys: Keys) -> Result<u64> {
-        if let Some(loan) = self.lent_state(&Scan { keys: keys.clone(), after: None, limit: 1 }).await? {
+        if let Some(loan) =
+            self.lent_map_for_scan(&Scan { keys: keys.clone(), after: None, limit: 1 }).await?
+        {
             let part = |scan| async {
                 // The parts of a large range let the thread's other tasks run between them.
                 tokio::task::coop::consume_budget().await;
-                self.read_state(&loan, SnapshotRead::Count, scan).ok_or(Error::SnapshotExpired)
+                self.read_page_from_loan(&loan, SnapshotRead::Count, scan).ok_or(Error::SnapshotExpired)
             };
             // A part that needs the disk is for the node, which then counts the whole range.
             if let Ok(count) = count_in_parts(keys.clone(), part).await {
@@ -117,8 +119,8 @@ impl Snapshot {
             .await?
         {
             Answer::Snapshot { response: SnapshotResponse::Values(values), .. } => Ok(values),
-            Answer::Snapshot { response: SnapshotResponse::TooLong, .. } => Err(values_too_long()),
-            other => Err(unexpected(&other)),
+            Answer::Snapshot { response: SnapshotResponse::TooLong, .. } => Err(values_too_long_error()),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -151,19 +153,19 @@ impl Snapshot {
         &self.open.clerk
     }
 
-    pub(super) async fn page(&self, read: SnapshotRead) -> Result<Page> {
+    pub(super) async fn read_page(&self, read: SnapshotRead) -> Result<Page> {
         match self.read(read).await? {
             Answer::Snapshot { response: SnapshotResponse::Page(page), .. } => Ok(page),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     async fn read(&self, read: SnapshotRead) -> Result<Answer> {
         let clerk = Clerk { prefix: self.prefix.clone(), ..self.open.clerk.clone() };
         let request = SnapshotRequest::Read(self.open.id, read);
-        let keys = request.reads().0.len();
-        check_read_size(keys, request.memory() + keys * clerk.prefix.len())?;
-        match clerk.read(Query::Snapshot(request.into()), clerk.reads).await {
+        let keys = request.keys_and_scan().0.len();
+        check_read_size(keys, request.memory_bytes() + keys * clerk.prefix.len())?;
+        match clerk.run_query(Query::Snapshot(request.into()), clerk.reads).await {
             // A member that is too old for read snapshots is asked only once the holder is disconnected.
             Ok(Answer::Snapshot { response: SnapshotResponse::Gone, .. }) | Err(Error::Unsupported(_)) => {
                 Err(Error::SnapshotExpired)
@@ -184,7 +186,7 @@ async fn count_in_parts<F: Future<Output = Result<Answer>>>(
             Answer::Snapshot { response: SnapshotResponse::Counted { pairs, last }, .. } => {
                 (count, scan.after) = (count.saturating_add(pairs), last)
             }
-            other => return Err(unexpected(&other)),
+            other => return Err(unexpected_response(&other)),
         }
         if scan.after.is_none() {
             return Ok(count);
@@ -204,7 +206,9 @@ impl Drop for OpeningGuard<'_> {
     fn drop(&mut self) {
         // A stale read may also have opened snapshots on members that turned out to lag.
         if self.taken.is_none() || self.clerk.reads == Reads::Any {
-            self.clerk.shared.act(|state, now| state.machine.close_snapshots(now, self.token, self.taken));
+            self.clerk.shared.apply_input(|state, now| {
+                state.machine.close_surplus_read_snapshots(now, self.token, self.taken)
+            });
         }
     }
 }
@@ -213,7 +217,8 @@ impl Drop for OpenReadSnapshot {
     /// Sends the request without waiting. If it is lost, the snapshot expires.
     fn drop(&mut self) {
         let (close, reads) = (Query::Snapshot(SnapshotRequest::Close(self.id).into()), self.clerk.reads);
-        let clerk = self.clerk.with_own_deadline(CLOSE_TIMEOUT);
-        let _unawaited = clerk.begin(|machine, now, deadline| machine.read(now, deadline, close, reads));
+        let clerk = self.clerk.with_internal_deadline(CLOSE_TIMEOUT);
+        let _unawaited =
+            clerk.start_call(|machine, now, deadline| machine.start_read(now, deadline, close, reads));
     }
 }

@@ -13,7 +13,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(30);
 
 impl Clerk {
     /// Has a quorum confirm the commit index, then gives the node that `report` asks the rest of `timeout` to apply it.
-    pub(crate) async fn readiness_of<F>(&self, report: impl Fn() -> F, timeout: Duration) -> Result<Readiness>
+    pub(crate) async fn check_readiness<F>(
+        &self,
+        report: impl Fn() -> F,
+        timeout: Duration,
+    ) -> Result<Readiness>
     where
         F: Future<Output = Result<NodeReport>>,
     {

@@ -8,7 +8,7 @@ use tokio::task::coop::consume_budget;
 
 use super::connection::shelf::Loan;
 use super::error::Result;
-use super::{Clerk, Reads, copy, too_large, unexpected};
+use super::{Clerk, Reads, copy, too_large_error, unexpected_response};
 use crate::kv::{KEY_BYTES_MAX, LimitError, Page, Prefixed, Scan, SnapshotRead, Versioned};
 use crate::wire::client::{Answer, Query};
 
@@ -43,12 +43,12 @@ impl Clerk {
     /// # Ok(()) }
     /// ```
     pub fn seen(&self) -> u64 {
-        self.shared.act(|state, _| state.machine.seen().0)
+        self.shared.apply_input(|state, _| state.machine.highest_seen_index().0)
     }
 
     /// From now on [`Reads::Own`] reads no state older than `index`, which another client has [`seen`](Self::seen).
     pub fn saw(&self, index: u64) {
-        self.shared.act(|state, _| state.machine.saw(Index(index)));
+        self.shared.apply_input(|state, _| state.machine.raise_seen_index(Index(index)));
     }
 
     /// The value of `key` and its version, or `None` if it is absent. Linearizable: a quorum confirms the leader after this call
@@ -67,7 +67,7 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline, or all of them refused.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.get_as(key.as_ref(), self.reads).await?.1)
+        Ok(self.get_with_consistency(key.as_ref(), self.reads).await?.1)
     }
 
     /// As [`get`](Self::get), and also returns the log index of the state that was read. That state includes every entry up to
@@ -86,7 +86,7 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn get_with_index(&self, key: impl AsRef<[u8]>) -> Result<(u64, Option<Versioned>)> {
-        self.get_as(key.as_ref(), self.reads).await
+        self.get_with_consistency(key.as_ref(), self.reads).await
     }
 
     /// As [`get`](Self::get), but the value may be stale: it comes from the applied state of the in-process node, or of the
@@ -109,7 +109,7 @@ impl Clerk {
     /// # Errors
     /// No server responded before the deadline.
     pub async fn get_stale(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.get_as(key.as_ref(), Reads::Any).await?.1)
+        Ok(self.get_with_consistency(key.as_ref(), Reads::Any).await?.1)
     }
 
     /// A page of pairs in key order. Each page is linearizable by itself. [`Scan::next`] returns the scan for the next page.
@@ -134,9 +134,9 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn scan(&self, scan: Scan) -> Result<Page> {
-        match self.read(Query::Scan(scan), self.reads).await? {
+        match self.run_query(Query::Scan(scan), self.reads).await? {
             Answer::Page { page, .. } => Ok(page),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -157,9 +157,9 @@ impl Clerk {
         if !self.prefix.is_empty() {
             return self.count_by_scan().await;
         }
-        match self.read(Query::Len, self.reads).await? {
+        match self.run_query(Query::Len, self.reads).await? {
             Answer::Len { pairs, .. } => Ok(pairs),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -170,32 +170,32 @@ impl Clerk {
     /// As [`get`](Self::get).
     pub async fn read_index(&self) -> Result<u64> {
         match self
-            .call(|machine, now, deadline| machine.read(now, deadline, Query::Len, Reads::Newest))
+            .run_call(|machine, now, deadline| machine.start_read(now, deadline, Query::Len, Reads::Newest))
             .await?
         {
             Answer::Len { index, .. } => Ok(index.0),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     /// The index of a state that is as fresh as `reads` requires.
-    pub(super) async fn index(&self, reads: Reads) -> Result<u64> {
-        match self.read(Query::Len, reads).await? {
+    pub(super) async fn applied_index_for(&self, reads: Reads) -> Result<u64> {
+        match self.run_query(Query::Len, reads).await? {
             Answer::Len { index, .. } => Ok(index.0),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     /// A get from a lent map builds no query, and so does not copy its key.
-    async fn get_as(&self, key: &[u8], reads: Reads) -> Result<(u64, Option<Versioned>)> {
+    async fn get_with_consistency(&self, key: &[u8], reads: Reads) -> Result<(u64, Option<Versioned>)> {
         consume_budget().await;
-        match self.get_lent(key, reads) {
+        match self.get_from_lent_map(key, reads) {
             Some(got) => Ok(got),
             None => self.get_by_query(key, reads).await,
         }
     }
 
-    fn get_lent(&self, key: &[u8], reads: Reads) -> Option<(u64, Option<Versioned>)> {
+    fn get_from_lent_map(&self, key: &[u8], reads: Reads) -> Option<(u64, Option<Versioned>)> {
         if !self.prefix.is_empty() || key.len() > KEY_BYTES_MAX as usize {
             return None;
         }
@@ -204,7 +204,7 @@ impl Clerk {
             let found = map
                 .get(key)
                 .ok()
-                .or_else(|| self.may_read_tables().then(|| map.blocking().get(key).ok())?)?;
+                .or_else(|| self.may_read_tables().then(|| map.blocking_clone().get(key).ok())?)?;
             Some((map.applied_index().0, found))
         })
     }
@@ -213,40 +213,43 @@ impl Clerk {
     fn get_by_query<'a>(&'a self, key: &[u8], reads: Reads) -> ReadFuture<'a, (u64, Option<Versioned>)> {
         let query = Query::Get { key: copy(key) };
         Box::pin(async move {
-            match self.read(query, reads).await? {
+            match self.run_query(query, reads).await? {
                 Answer::Got { index, found } => Ok((index.0, found)),
-                other => Err(unexpected(&other)),
+                other => Err(unexpected_response(&other)),
             }
         })
     }
 
     /// Reads on this thread if the in-process node has lent its map, and otherwise asks a server.
-    pub(super) async fn read(&self, mut query: Query, reads: Reads) -> Result<Answer> {
+    pub(super) async fn run_query(&self, mut query: Query, reads: Reads) -> Result<Answer> {
         query.prepend_prefix(&self.prefix);
         check_key_length(query.longest_key())?;
         // A task that only reads a lent map would otherwise never yield to the other tasks of its thread.
         consume_budget().await;
         // The state of a read snapshot is fixed, so it needs no quorum.
         let is_fixed = matches!(&query, Query::Snapshot(request) if request.id().is_some());
-        let lent =
-            self.read_lent(if is_fixed { Reads::Any } else { reads }, |loan| self.answer_lent(loan, &query));
+        let lent = self
+            .read_lent(if is_fixed { Reads::Any } else { reads }, |loan| self.query_lent_map(loan, &query));
         let mut answer = match lent {
             Some(answer) => answer,
-            None => self.call(|machine, now, deadline| machine.read(now, deadline, query, reads)).await?,
+            None => {
+                self.run_call(|machine, now, deadline| machine.start_read(now, deadline, query, reads))
+                    .await?
+            }
         };
         self.strip_prefix(&mut answer);
         Ok(answer)
     }
 
     /// The lent map, to be read in place of a read snapshot within the range of `scan`.
-    pub(super) async fn lent_state(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
+    pub(super) async fn lent_map_for_scan(&self, scan: &Scan) -> Result<Option<Arc<Loan>>> {
         check_key_length(self.prefix.len() + scan.longest_key())?;
         consume_budget().await;
         Ok(self.read_lent(self.reads, |loan| Some(loan.clone())))
     }
 
-    /// Reads from a [`lent_state`](Self::lent_state), as a server would from a read snapshot. `None`: the node must.
-    pub(super) fn read_state(
+    /// Reads from a [`lent_map_for_scan`](Self::lent_map_for_scan), as a server would from a read snapshot. `None`: the node must.
+    pub(super) fn read_page_from_loan(
         &self,
         loan: &Loan,
         read: fn(Scan) -> SnapshotRead,
@@ -257,24 +260,26 @@ impl Clerk {
         let response = map
             .read(&read)
             .ok()
-            .or_else(|| self.may_read_tables().then(|| map.blocking().read(&read).ok())?)?;
+            .or_else(|| self.may_read_tables().then(|| map.blocking_clone().read(&read).ok())?)?;
         let mut answer = Answer::Snapshot { index: map.applied_index(), response };
         self.strip_prefix(&mut answer);
         Some(answer)
     }
 
     /// The answer of a lent map. `None`: the node must give it, which also deals with any error of a table.
-    pub(super) fn answer_lent(&self, loan: &Loan, query: &Query) -> Option<Answer> {
+    pub(super) fn query_lent_map(&self, loan: &Loan, query: &Query) -> Option<Answer> {
         let age = || loan.since.elapsed();
-        match loan.lent.answer(query, age) {
-            Err(_) if self.may_read_tables() => loan.lent.blocking(query).answer(query, age).ok()?,
+        match loan.lent.serve_query(query, age) {
+            Err(_) if self.may_read_tables() => {
+                loan.lent.blocking_clone_for(query).serve_query(query, age).ok()?
+            }
             answer => answer.ok()?,
         }
     }
 
     /// Whether this thread may wait for the disk: in a blocking call without a deadline. Any other call uses the cache alone.
     fn may_read_tables(&self) -> bool {
-        !self.has_deadline() && super::connection::inline::has_permission()
+        !self.has_deadline() && super::connection::inline::may_block()
     }
 
     /// Applies `read` to the map that the in-process node has lent. `None`: there is none that is as fresh as `reads` requires.
@@ -288,7 +293,9 @@ type ReadFuture<'a, T> = Pin<Box<dyn Future<Output = Result<T>> + Send + Sync + 
 
 pub(super) fn check_key_length(longest: usize) -> Result<()> {
     match longest > KEY_BYTES_MAX as usize {
-        true => Err(too_large(&LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX })),
+        true => {
+            Err(too_large_error(&LimitError::KeyTooLong { length: longest as u64, limit: KEY_BYTES_MAX }))
+        }
         false => Ok(()),
     }
 }

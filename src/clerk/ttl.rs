@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::error::{Error, Result};
-use super::{Clerk, copy, unexpected};
+use super::{Clerk, copy, unexpected_response};
 use crate::kv::{PARTS_MAX, Pair, Select, Selected, Transacted, Transaction, Wanted, WantedKey, WithTtl};
 
 impl Clerk {
@@ -52,7 +52,7 @@ impl Clerk {
         value: impl AsRef<[u8]>,
         ttl: Duration,
     ) -> Result<u64> {
-        Ok(self.done(Transaction::new().put_for(key, value, ttl)).await?.0)
+        Ok(self.commit_unconditional(Transaction::new().put_for(key, value, ttl)).await?.0)
     }
 
     /// Sets `key` to expire `ttl` from now, and returns whether the key exists. Its value and version do not change.
@@ -73,7 +73,7 @@ impl Clerk {
     /// As [`commit`](Self::commit).
     #[doc(alias("expire", "renew_ttl"))]
     pub async fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) -> Result<bool> {
-        Ok(self.done(Transaction::new().touch(key, ttl)).await?.1 == 1)
+        Ok(self.commit_unconditional(Transaction::new().touch(key, ttl)).await?.1 == 1)
     }
 
     /// As [`add`](Self::add). If this creates the key, it expires after `ttl`, and later additions do not extend that. So the sum
@@ -91,7 +91,7 @@ impl Clerk {
     /// # Errors
     /// As [`add`](Self::add).
     pub async fn add_for(&self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Result<i64> {
-        Ok(self.done(Transaction::new().add_for(key, by, ttl)).await?.1)
+        Ok(self.commit_unconditional(Transaction::new().add_for(key, by, ttl)).await?.1)
     }
 
     /// As [`get_many`](Self::get_many), with each key's remaining TTL.
@@ -115,12 +115,12 @@ impl Clerk {
         let wanted = Wanted::Ttls(keys.into_iter().map(|key| WantedKey(copy(key))).collect());
         match self.select(Select { conditions: Vec::new(), wanted }).await? {
             (_, Selected::Ttls(ttls)) => Ok(ttls),
-            (_, other) => Err(unexpected(&other)),
+            (_, other) => Err(unexpected_response(&other)),
         }
     }
 
     /// Commits a transaction without conditions, and returns the `version` and `number` of its result.
-    pub(super) async fn done(&self, transaction: Transaction) -> Result<(u64, i64)> {
+    pub(super) async fn commit_unconditional(&self, transaction: Transaction) -> Result<(u64, i64)> {
         match self.commit(transaction).await? {
             Transacted::Done { version, number } => Ok((version, number)),
             Transacted::Unmet { .. } => Err(Error::Protocol("unmet condition, but none was set".into())),

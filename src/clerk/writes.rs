@@ -4,7 +4,7 @@ use tokio::sync::oneshot;
 
 use super::error::{Error, Result};
 use super::machine::{BATCHED_BYTES_MAX, CallId, CallOutcome};
-use super::{Clerk, copy, too_large, unexpected};
+use super::{Clerk, copy, too_large_error, unexpected_response};
 use crate::kv::{Command, CommandRef, CommandVerb, Limits, Prefixed, Reply, Transacted, UnencodedWrite};
 use crate::wire::client::Answer;
 
@@ -27,7 +27,7 @@ impl Clerk {
     /// the outcome is unknown too. After any other error the write was not applied.
     pub async fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<u64> {
         let call = self.begin_put(key.as_ref(), value.as_ref())?;
-        self.finish_write(call).await.and_then(written)?.put()
+        self.finish_write(call).await.and_then(into_written)?.put()
     }
 
     /// Appends `value` to the value of `key`, creating the key if it is absent. Returns the new version.
@@ -110,7 +110,7 @@ impl Clerk {
     /// # Errors
     /// As [`put`](Self::put).
     pub async fn write(&self, command: Command) -> Result<Written> {
-        self.finish_write(self.begin_write(command)?).await.and_then(written)
+        self.finish_write(self.begin_write(command)?).await.and_then(into_written)
     }
 
     /// Starts a put. A short one that joins a batch is copied there, and needs no memory of its own.
@@ -123,11 +123,11 @@ impl Clerk {
         if !self.prefix.is_empty() || key.len() + value.len() > BATCHED_BYTES_MAX {
             return self.begin_write(put.into());
         }
-        put.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
-        Ok(self.begin(|machine, now, deadline| {
+        put.check(&Limits::WIDEST).map_err(|error| too_large_error(&error))?;
+        Ok(self.start_call(|machine, now, deadline| {
             machine
                 .write_in_batch(now, deadline, UnencodedWrite::Command(put))
-                .unwrap_or_else(|| machine.write(now, deadline, put.into()))
+                .unwrap_or_else(|| machine.start_write(now, deadline, put.into()))
         }))
     }
 
@@ -140,8 +140,8 @@ impl Clerk {
             command.prepend_prefix(&self.prefix);
         }
         // Checked here, because a request that fits into no frame would be retried until the deadline.
-        command.check(&Limits::WIDEST).map_err(|error| too_large(&error))?;
-        Ok(self.begin(|machine, now, deadline| machine.write(now, deadline, command)))
+        command.check(&Limits::WIDEST).map_err(|error| too_large_error(&error))?;
+        Ok(self.start_call(|machine, now, deadline| machine.start_write(now, deadline, command)))
     }
 }
 
@@ -187,7 +187,7 @@ impl Written {
     pub fn put(self) -> Result<u64> {
         match self.reply {
             Reply::Put { version } => Ok(version),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -198,7 +198,7 @@ impl Written {
     pub fn append(self) -> Result<u64> {
         match self.reply {
             Reply::Append { version, .. } => Ok(version),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -209,7 +209,7 @@ impl Written {
     pub fn delete(self) -> Result<bool> {
         match self.reply {
             Reply::Delete { existed } => Ok(existed),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
@@ -221,20 +221,20 @@ impl Written {
         match self.reply {
             Reply::Swapped { version } => Ok(Compared::Swapped { version }),
             Reply::Mismatch { current } => Ok(Compared::Mismatch { current }),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 }
 
-pub(super) fn written(answer: Answer) -> Result<Written> {
+pub(super) fn into_written(answer: Answer) -> Result<Written> {
     let (index, reply) = match answer {
-        Answer::Written { reply: Reply::OutsideLimits(limit), .. } => return Err(too_large(&limit)),
+        Answer::Written { reply: Reply::OutsideLimits(limit), .. } => return Err(too_large_error(&limit)),
         Answer::Written { index, reply } => (index, reply),
         Answer::Transacted { index, result } => match result.map_err(Error::Undone)? {
             Transacted::Done { version, .. } => (index, Reply::Put { version }),
             Transacted::Unmet { current, .. } => (index, Reply::Mismatch { current }),
         },
-        other => return Err(unexpected(&other)),
+        other => return Err(unexpected_response(&other)),
     };
     Ok(Written { index: index.0, reply })
 }

@@ -43,7 +43,7 @@ struct ConnectionActivity {
     awaits_response: AtomicBool,
 }
 
-pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
+pub(super) async fn accept_connections(socket: TcpListener, site: Arc<Site>) {
     let (mut tasks, queue) = (JoinSet::new(), Arc::new(Mutex::new(())));
     let mut open = VecDeque::<(AbortHandle, Arc<ConnectionActivity>)>::new();
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
@@ -67,7 +67,7 @@ pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
             }
             let activity = Arc::new(ConnectionActivity::default());
             open.push_back((
-                tasks.spawn(serve(stream, site.clone(), queue.clone(), activity.clone())),
+                tasks.spawn(serve_connection(stream, site.clone(), queue.clone(), activity.clone())),
                 activity,
             ));
         }
@@ -76,7 +76,7 @@ pub(super) async fn accept(socket: TcpListener, site: Arc<Site>) {
     }
 }
 
-async fn serve(
+async fn serve_connection(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     site: Arc<Site>,
     queue: Arc<Mutex<()>>,
@@ -116,10 +116,10 @@ mod tests {
     const GET: &str = "GET /livez HTTP/1.1\r\n";
 
     /// Sends the parts a second apart. Returns the status codes, and how long the listener kept the connection.
-    async fn exchange(parts: Vec<String>) -> (Vec<String>, Duration) {
+    async fn send_slowly(parts: Vec<String>) -> (Vec<String>, Duration) {
         let ((client, server), begun) = (duplex(1 << 20), Instant::now());
         let ((mut reader, mut writer), mut text) = (tokio::io::split(client), String::new());
-        tokio::spawn(serve(server, Arc::default(), Arc::default(), Arc::default()));
+        tokio::spawn(serve_connection(server, Arc::default(), Arc::default(), Arc::default()));
         tokio::spawn(async move {
             for part in parts {
                 let _closed = writer.write_all(part.as_bytes()).await;
@@ -137,7 +137,7 @@ mod tests {
             for first in [bytes, 10, 30_000] {
                 let (first, rest) = head.split_at(first);
                 assert_eq!(
-                    exchange(vec![first.into(), rest.into()]).await.0,
+                    send_slowly(vec![first.into(), rest.into()]).await.0,
                     [code],
                     "{bytes}, {}",
                     first.len()
@@ -145,7 +145,7 @@ mod tests {
             }
         }
         for (fields, code) in [(100, "200"), (101, "431")] {
-            assert_eq!(exchange(vec![format!("{GET}{}\r\n", "a: b\r\n".repeat(fields))]).await.0, [code]);
+            assert_eq!(send_slowly(vec![format!("{GET}{}\r\n", "a: b\r\n".repeat(fields))]).await.0, [code]);
         }
     }
 
@@ -155,14 +155,14 @@ mod tests {
         let body = format!("{GET}content-length: 1000000\r\n\r\n");
         for parts in [vec![], vec![format!("{GET}\r\n")], trickle(format!("{GET}a: ")), trickle(body)] {
             let first = parts.first().cloned();
-            assert!(exchange(parts).await.1.as_secs() <= 20, "{first:?}");
+            assert!(send_slowly(parts).await.1.as_secs() <= 20, "{first:?}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn pipelined_http_requests_are_limited_to_a_thousand_a_second() {
         let requests = format!("{GET}\r\n").repeat(500) + GET + "connection: close\r\n\r\n";
-        let (codes, took) = exchange(vec![requests]).await;
+        let (codes, took) = send_slowly(vec![requests]).await;
         assert!(codes.len() == 501 && took >= Duration::from_millis(500), "{} in {took:?}", codes.len());
     }
 }

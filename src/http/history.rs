@@ -36,7 +36,7 @@ impl Sample {
     }
 
     /// The interval that ends with this sample. A counter that has started over with its node counts as unchanged.
-    fn since(&self, before: &Self) -> Value {
+    fn rates_since(&self, before: &Self) -> Value {
         let seconds = (self.at - before.at).as_secs_f64();
         let count = |of: Timed| self.timed[of as usize].0.saturating_sub(before.timed[of as usize].0);
         let mean_ms = |of: Timed| {
@@ -66,7 +66,7 @@ impl SampleHistory {
     }
 
     /// The intervals, oldest first.
-    pub(super) fn json(&self) -> Value {
-        self.0.iter().skip(1).zip(&self.0).map(|(sample, before)| sample.since(before)).collect()
+    pub(super) fn to_json(&self) -> Value {
+        self.0.iter().skip(1).zip(&self.0).map(|(sample, before)| sample.rates_since(before)).collect()
     }
 }

@@ -30,11 +30,19 @@ pub(super) async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
             continue;
         };
         others.spawn(async move {
-            let report = timeout(2 * MEMBER_TIMEOUT, report_of(&monitor, &address)).await;
+            let report = timeout(2 * MEMBER_TIMEOUT, request_report(&monitor, &address)).await;
             match report.unwrap_or_else(|_| Err(format!("{address} does not respond"))) {
                 Ok(report) if report.status.id.0 != id => {
                     let fault = AddressFault::OtherNode(report.status.id.0);
-                    (id, Row::at_wrong_address(WrongAddress { node: id, address, is_advertised: false, fault }))
+                    (
+                        id,
+                        Row::at_wrong_address(WrongAddress {
+                            node: id,
+                            address,
+                            is_advertised: false,
+                            fault,
+                        }),
+                    )
                 }
                 Ok(report) => (id, Row::of(address.clone(), address, report)),
                 Err(why) => (id, Row::silent(address, why)),
@@ -48,11 +56,11 @@ pub(super) async fn all_rows(monitor: &Monitor) -> Result<(u64, Vec<Row>)> {
 }
 
 /// The report from the first of a name's addresses that gives one.
-async fn report_of(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
+async fn request_report(monitor: &Monitor, name: &Address) -> Result<NodeReport, String> {
     let endpoint = monitor.endpoint.as_ref().ok_or("a private map has no network")?;
     let mut why = format!("{name} cannot be resolved");
     for address in tokio::net::lookup_host(name.as_str()).await.into_iter().flatten() {
-        match admin::report_through(endpoint.clone(), address, MEMBER_TIMEOUT).await {
+        match admin::report_via_endpoint(endpoint.clone(), address, MEMBER_TIMEOUT).await {
             Ok(report) => return Ok(report),
             Err(Error::NoAnswer { .. }) => why = format!("{name} does not respond"),
             Err(error) => why = chain(&error),

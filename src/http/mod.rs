@@ -49,8 +49,8 @@ pub struct Listener {
 pub async fn listen(address: SocketAddr) -> io::Result<Listener> {
     let socket = TcpListener::bind(address).await?;
     let (address, site, mut tasks) = (socket.local_addr()?, Arc::new(Site::default()), JoinSet::new());
-    tasks.spawn(connections::accept(socket, site.clone()));
-    tasks.spawn(site.clone().keep_history());
+    tasks.spawn(connections::accept_connections(socket, site.clone()));
+    tasks.spawn(site.clone().sample_periodically());
     Ok(Listener { address, site, _tasks: tasks })
 }
 

@@ -39,12 +39,12 @@ impl HttpReply {
         Self(StatusCode::OK, kind, body.into())
     }
 
-    fn line(code: StatusCode, text: impl fmt::Display) -> Self {
+    fn text_line(code: StatusCode, text: impl fmt::Display) -> Self {
         Self(code, TEXT_CONTENT_TYPE, format!("{}\n", printable::text(&text.to_string())).into())
     }
 
     fn unavailable(why: impl fmt::Display) -> Self {
-        Self::line(StatusCode::SERVICE_UNAVAILABLE, why)
+        Self::text_line(StatusCode::SERVICE_UNAVAILABLE, why)
     }
 }
 
@@ -75,7 +75,7 @@ impl Site {
     pub(super) async fn respond(self: &Arc<Self>, method: &Method, path: &str) -> Response<Full<Bytes>> {
         let HttpReply(code, kind, body) = match path {
             _ if method != Method::GET && method != Method::HEAD => {
-                HttpReply::line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
+                HttpReply::text_line(StatusCode::METHOD_NOT_ALLOWED, "this listener is read only: use GET")
             }
             "/" => HttpReply::ok("text/html; charset=utf-8", include_str!("page/index.html")),
             "/page.css" => HttpReply::ok("text/css; charset=utf-8", include_str!("page/page.css")),
@@ -83,12 +83,12 @@ impl Site {
             "/livez" if self.monitor().is_some_and(|monitor| monitor.has_stopped()) => {
                 HttpReply::unavailable(Error::Stopped)
             }
-            "/livez" => HttpReply::line(StatusCode::OK, "live"),
-            "/readyz" => self.cached(NodeQuery::Readiness).await,
-            "/metrics" => self.cached(NodeQuery::Metrics).await,
-            "/status" => self.cached(NodeQuery::Status).await,
-            "/status/cluster" => self.cached(NodeQuery::Cluster).await,
-            _ => HttpReply::line(
+            "/livez" => HttpReply::text_line(StatusCode::OK, "live"),
+            "/readyz" => self.cached_reply(NodeQuery::Readiness).await,
+            "/metrics" => self.cached_reply(NodeQuery::Metrics).await,
+            "/status" => self.cached_reply(NodeQuery::Status).await,
+            "/status/cluster" => self.cached_reply(NodeQuery::Cluster).await,
+            _ => HttpReply::text_line(
                 StatusCode::NOT_FOUND,
                 "no such path: try /, /livez, /readyz, /metrics or /status",
             ),
@@ -110,7 +110,7 @@ impl Site {
         lock(&self.monitor).clone()
     }
 
-    async fn cached(self: &Arc<Self>, query: NodeQuery) -> HttpReply {
+    async fn cached_reply(self: &Arc<Self>, query: NodeQuery) -> HttpReply {
         let Some(monitor) = self.monitor() else {
             return HttpReply::unavailable("the node is loading its data directory");
         };
@@ -121,7 +121,7 @@ impl Site {
         // In a task of its own: if it ended with this connection, the next request would start over.
         let site = self.clone();
         let refreshed = tokio::spawn(async move {
-            let reply = match timeout(NODE_TIMEOUT, site.ask(query, &monitor)).await {
+            let reply = match timeout(NODE_TIMEOUT, site.query_node(query, &monitor)).await {
                 Ok(reply) => reply.unwrap_or_else(|error| HttpReply::unavailable(chain(&error))),
                 Err(_) => HttpReply::unavailable("the node does not respond: its disk may hang"),
             };
@@ -131,12 +131,12 @@ impl Site {
         refreshed.await.unwrap_or_else(HttpReply::unavailable)
     }
 
-    async fn ask(&self, query: NodeQuery, monitor: &Monitor) -> Result<HttpReply> {
+    async fn query_node(&self, query: NodeQuery, monitor: &Monitor) -> Result<HttpReply> {
         let (mut object, verdict) = match query {
             NodeQuery::Readiness => {
                 let verdict = monitor.readiness().await?;
                 let code = if verdict.is_ready() { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
-                return Ok(HttpReply::line(code, verdict));
+                return Ok(HttpReply::text_line(code, verdict));
             }
             NodeQuery::Metrics => {
                 let is_ready = monitor.readiness().await.is_ok_and(|verdict| verdict.is_ready());
@@ -154,9 +154,9 @@ impl Site {
             NodeQuery::Cluster => {
                 let (rows, verdict) = tokio::try_join!(all_rows(monitor), monitor.readiness())?;
                 let mut object = status::object(&rows.1);
-                (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).json());
+                (object["node"], object["history"]) = (rows.0.into(), lock(&self.history).to_json());
                 let nodes = object["nodes"].as_array_mut().into_iter().flatten();
-                nodes.for_each(|node| lock(&self.absences).add_to(node));
+                nodes.for_each(|node| lock(&self.absences).add_silence_to_status(node));
                 (object, verdict)
             }
         };
@@ -164,14 +164,14 @@ impl Site {
         Ok(HttpReply::ok(JSON_CONTENT_TYPE, format!("{}\n", printable::text(&object.to_string()))))
     }
 
-    pub(super) async fn keep_history(self: Arc<Self>) {
+    pub(super) async fn sample_periodically(self: Arc<Self>) {
         loop {
             sleep(history::SAMPLE_INTERVAL).await;
             if let Some(monitor) = self.monitor()
                 && let Some(sample) = Sample::take(&monitor).await
             {
                 lock(&self.history).add(sample);
-                lock(&self.absences).observe(monitor.connections());
+                lock(&self.absences).record_connections(monitor.connections());
             }
         }
     }

@@ -60,23 +60,23 @@ impl TryFrom<UncheckedBatch> for WriteBatch {
 
 impl WriteBatch {
     /// A batch of the first of these commands, as many as fit, numbered from `first` on. `None` if there is none.
-    pub fn of(first: RequestId, commands: &[super::Command]) -> Option<Self> {
-        Self::filled(first, commands.iter().map(|command| UnencodedWrite::Command(command.into())))
+    pub fn from_commands(first: RequestId, commands: &[super::Command]) -> Option<Self> {
+        Self::from_writes(first, commands.iter().map(|command| UnencodedWrite::Command(command.into())))
     }
 
-    /// As [`WriteBatch::of`], for transactions.
-    pub fn of_transactions(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
-        Self::filled(first, transactions.iter().map(UnencodedWrite::Transaction))
+    /// As [`WriteBatch::from_commands`], for transactions.
+    pub fn from_transactions(first: RequestId, transactions: &[Transaction]) -> Option<Self> {
+        Self::from_writes(first, transactions.iter().map(UnencodedWrite::Transaction))
     }
 
-    fn filled<'a>(first: RequestId, writes: impl Iterator<Item = UnencodedWrite<'a>>) -> Option<Self> {
+    fn from_writes<'a>(first: RequestId, writes: impl Iterator<Item = UnencodedWrite<'a>>) -> Option<Self> {
         let mut builder = BatchBuilder::default();
-        writes.take_while(|write| builder.push(*write)).for_each(drop);
-        (builder.count > 0).then(|| builder.take(first))
+        writes.take_while(|write| builder.try_push(*write)).for_each(drop);
+        (builder.count > 0).then(|| builder.take_batch(first))
     }
 
     /// A batch of one transaction that has passed its [check](Transaction::check). It may be too long to be sent.
-    pub(crate) fn of_one(Transact { id, transaction }: &Transact) -> Self {
+    pub(crate) fn from_one_transaction(Transact { id, transaction }: &Transact) -> Self {
         let write = UnencodedWrite::Transaction(transaction);
         let mut commands = Vec::with_capacity(write.length() + OPERATION_OVERHEAD);
         write.encode(&mut commands);
@@ -89,24 +89,25 @@ impl WriteBatch {
     }
 
     /// How many of its writes are transactions.
-    pub fn transactions(&self) -> usize {
+    pub fn transaction_count(&self) -> usize {
         self.transactions
     }
 
     /// The bytes of its encoded writes.
-    pub fn bytes(&self) -> usize {
+    pub fn encoded_bytes(&self) -> usize {
         self.commands.len()
     }
 
     /// The id of the write at position `position`, from 0.
-    pub fn id(&self, position: usize) -> RequestId {
+    pub fn request_id_at(&self, position: usize) -> RequestId {
         RequestId { sequence: self.first.sequence.saturating_add(position as u64), ..self.first }
     }
 
     /// The writes in order, without copies.
     pub(crate) fn operations(&self) -> impl Iterator<Item = (RequestId, Operation<'_>)> {
         let mut rest = Reader(&self.commands);
-        (0..self.count).map_while(move |position| Some((self.id(position), Operation::read(&mut rest)?)))
+        (0..self.count)
+            .map_while(move |position| Some((self.request_id_at(position), Operation::read(&mut rest)?)))
     }
 
     /// Copies of the writes, in order, as requests of `owner`.
@@ -127,7 +128,7 @@ impl UnencodedWrite<'_> {
     pub(crate) fn length(&self) -> usize {
         match self {
             Self::Command(change) => Operation::Command(*change).length(),
-            Self::Transaction(transaction) => transaction.length_bound(),
+            Self::Transaction(transaction) => transaction.encoded_length_bound(),
         }
     }
 
@@ -155,7 +156,7 @@ pub(crate) struct BatchBuilder {
 
 impl BatchBuilder {
     /// Adds a write, if there is room for it.
-    pub(crate) fn push(&mut self, write: UnencodedWrite<'_>) -> bool {
+    pub(crate) fn try_push(&mut self, write: UnencodedWrite<'_>) -> bool {
         let bytes = self.commands.len() + write.length() + OPERATION_OVERHEAD;
         let has_room = self.count < BATCH_WRITES_MAX && bytes <= BATCH_BYTES_MAX;
         if has_room {
@@ -167,7 +168,7 @@ impl BatchBuilder {
     }
 
     /// Takes the writes as a batch. There must be at least one.
-    pub(crate) fn take(&mut self, first: RequestId) -> WriteBatch {
+    pub(crate) fn take_batch(&mut self, first: RequestId) -> WriteBatch {
         let commands = Bytes::copy_from_slice(&self.commands);
         self.commands.clear();
         let (count, transactions) = (std::mem::take(&mut self.count), std::mem::take(&mut self.transactions));
@@ -182,7 +183,7 @@ mod tests {
 
     const FIRST: RequestId = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
 
-    fn decoded(first: RequestId, commands: &[u8]) -> Option<WriteBatch> {
+    fn decode_batch(first: RequestId, commands: &[u8]) -> Option<WriteBatch> {
         let mut bytes = codec::encode(&first, 100).unwrap();
         codec::put_octets(&mut bytes, commands);
         codec::decode(&bytes, 1 << 20).ok()
@@ -191,16 +192,16 @@ mod tests {
     #[test]
     fn decoding_rejects_a_write_batch_that_is_empty_truncated_or_over_a_limit() {
         let delete = [2, 1, b'k'];
-        assert_eq!(decoded(FIRST, &delete.repeat(BATCH_WRITES_MAX)).unwrap().count(), BATCH_WRITES_MAX);
-        assert_eq!(decoded(FIRST, &delete.repeat(BATCH_WRITES_MAX + 1)), None);
-        assert_eq!(decoded(FIRST, &[]), None);
-        assert_eq!(decoded(FIRST, &[2, 1, b'k', 2, 1]), None);
-        assert_eq!(decoded(FIRST, &[4, 0, 1, 2, 1, b'k']).unwrap().transactions(), 1);
-        assert_eq!(decoded(FIRST, &[4, 0, 2, 2, 1, b'k']), None);
-        assert_eq!(decoded(RequestId { sequence: u64::MAX, ..FIRST }, &delete.repeat(2)), None);
+        assert_eq!(decode_batch(FIRST, &delete.repeat(BATCH_WRITES_MAX)).unwrap().count(), BATCH_WRITES_MAX);
+        assert_eq!(decode_batch(FIRST, &delete.repeat(BATCH_WRITES_MAX + 1)), None);
+        assert_eq!(decode_batch(FIRST, &[]), None);
+        assert_eq!(decode_batch(FIRST, &[2, 1, b'k', 2, 1]), None);
+        assert_eq!(decode_batch(FIRST, &[4, 0, 1, 2, 1, b'k']).unwrap().transaction_count(), 1);
+        assert_eq!(decode_batch(FIRST, &[4, 0, 2, 2, 1, b'k']), None);
+        assert_eq!(decode_batch(RequestId { sequence: u64::MAX, ..FIRST }, &delete.repeat(2)), None);
         let mut long = vec![2];
         codec::put_octets(&mut long, &[b'k'; BATCH_BYTES_MAX]);
-        assert_eq!(decoded(FIRST, &long), None);
+        assert_eq!(decode_batch(FIRST, &long), None);
     }
 
     #[test]
@@ -209,13 +210,13 @@ mod tests {
             let swap =
                 |version| Command::CompareAndPut { key: "k".into(), version, value: vec![1; length].into() };
             let commands: Vec<_> = (0..200).map(|position| swap(u64::MAX - position)).collect();
-            let batch = WriteBatch::of(FIRST, &commands).unwrap();
+            let batch = WriteBatch::from_commands(FIRST, &commands).unwrap();
             let expected = (2..)
                 .zip(commands)
                 .map(|(sequence, command)| Write { id: RequestId { sequence, ..FIRST }, command })
                 .map(|write| Request::Write { owner: Owner::default(), write });
             assert!(batch.count() > 10 && batch.requests(Owner::default()).eq(expected.take(batch.count())));
-            assert_eq!(decoded(FIRST, &batch.commands), Some(batch));
+            assert_eq!(decode_batch(FIRST, &batch.commands), Some(batch));
         }
     }
 }

@@ -64,7 +64,7 @@ impl From<Result<Transacted, Aborted>> for CachedReply {
 
 impl CachedReply {
     /// The reply to a write; `None` if this is not a write's reply.
-    pub(super) fn reply(self) -> Option<Reply> {
+    pub(super) fn to_reply(self) -> Option<Reply> {
         Some(match (self.kind, self.first, self.second) {
             (1, version, 0) => Reply::Put { version },
             (2, version, length) => Reply::Append { version, length },
@@ -83,7 +83,7 @@ impl CachedReply {
     }
 
     /// The result of a transaction; `None` if this is not a transaction's result.
-    pub(super) fn transacted(self) -> Option<Result<Transacted, Aborted>> {
+    pub(super) fn to_transaction_result(self) -> Option<Result<Transacted, Aborted>> {
         let position = |number: u64| usize::try_from(number).ok();
         Some(match (self.kind, self.first, self.second) {
             (9, version, number) => Ok(Transacted::Done { version, number: number.cast_signed() }),
@@ -97,7 +97,7 @@ impl CachedReply {
     }
 
     /// Whether this is a valid reply in the given snapshot format version.
-    pub(super) fn is_known(self, version: u8) -> bool {
-        self.reply().is_some() || version > FIRST_FORMAT_VERSION && self.transacted().is_some()
+    pub(super) fn is_valid_in_format(self, version: u8) -> bool {
+        self.to_reply().is_some() || version > FIRST_FORMAT_VERSION && self.to_transaction_result().is_some()
     }
 }

@@ -29,7 +29,7 @@ pub struct LogTime(pub u64);
 
 impl LogTime {
     /// Whether something last used at `self` has expired by `now`. The boundary counts as expired.
-    pub(super) fn is_over(self, ttl_ms: u64, now: Self) -> bool {
+    pub(super) fn has_expired(self, ttl_ms: u64, now: Self) -> bool {
         self.0.saturating_add(ttl_ms) <= now.0
     }
 }

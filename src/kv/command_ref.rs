@@ -95,8 +95,10 @@ impl<'a> CommandRef<'a> {
             CommandVerb::Delete => (2, 0),
             CommandVerb::CompareAndPut { version } => (3, version),
         };
-        let sum =
-            absorb(absorb(mix(kind ^ HASH_CONSTANTS[0], version ^ HASH_CONSTANTS[1]), self.key), self.value);
+        let sum = hash_bytes(
+            hash_bytes(folded_multiply(kind ^ HASH_CONSTANTS[0], version ^ HASH_CONSTANTS[1]), self.key),
+            self.value,
+        );
         Fingerprint((sum ^ sum >> 32) as u32)
     }
 
@@ -111,21 +113,21 @@ impl<'a> CommandRef<'a> {
 const HASH_CONSTANTS: [u64; 3] = [0x9E37_79B9_7F4A_7C15, 0xBF58_476D_1CE4_E5B9, 0x94D0_49BB_1331_11EB];
 
 /// Both halves of the product, folded into one.
-fn mix(one: u64, other: u64) -> u64 {
+fn folded_multiply(one: u64, other: u64) -> u64 {
     let product = u128::from(one) * u128::from(other);
     product as u64 ^ (product >> 64) as u64
 }
 
 /// Adds `bytes` and their length to a checksum. As in XXH3, each block is masked by its position and multiplied by itself, so no
 /// multiplication waits for another. Only accidents are guarded against: a session's clients have one owner.
-fn absorb(mut sum: u64, bytes: &[u8]) -> u64 {
+fn hash_bytes(mut sum: u64, bytes: &[u8]) -> u64 {
     let (blocks, rest) = bytes.as_chunks::<16>();
     let mut masks = (HASH_CONSTANTS[0], HASH_CONSTANTS[1]);
     let mut add = |block: u128| {
-        sum = sum.wrapping_add(mix(block as u64 ^ masks.0, (block >> 64) as u64 ^ masks.1));
+        sum = sum.wrapping_add(folded_multiply(block as u64 ^ masks.0, (block >> 64) as u64 ^ masks.1));
         masks = (masks.0.wrapping_add(HASH_CONSTANTS[1]), masks.1.wrapping_add(HASH_CONSTANTS[2]));
     };
     blocks.iter().for_each(|block| add(u128::from_le_bytes(*block)));
     add(rest.iter().fold(0, |block, byte| block << 8 | u128::from(*byte)));
-    mix(sum ^ HASH_CONSTANTS[2], bytes.len() as u64 ^ HASH_CONSTANTS[0])
+    folded_multiply(sum ^ HASH_CONSTANTS[2], bytes.len() as u64 ^ HASH_CONSTANTS[0])
 }

@@ -58,7 +58,7 @@ impl<'a> TransactionRef<'a> {
     pub(super) fn read(rest: &mut Reader<'a>) -> Option<Self> {
         let (start, mut counted) = (rest.0, 0_u32);
         for _ in 0..read_count(rest)? {
-            counted = counted.saturating_add(read_condition(rest, |_| Bytes::new())?.counted());
+            counted = counted.saturating_add(read_condition(rest, |_| Bytes::new())?.counted_pairs_max());
         }
         let (step_count, steps_at) = (read_count(rest)?, start.len() - rest.0.len());
         (0..step_count).try_for_each(|_| StepRef::read(rest).map(drop))?;
@@ -83,7 +83,7 @@ impl<'a> TransactionRef<'a> {
     }
 
     /// Whether [`Transaction::check`] is sure to pass.
-    pub(super) fn is_within(&self, limits: &Limits) -> bool {
+    pub(super) fn is_surely_within_limits(&self, limits: &Limits) -> bool {
         let parts = read_count(&mut Reader(self.bytes)).unwrap_or(0) + self.step_count;
         let (key_bytes, value_bytes) = (limits.key_bytes as usize, limits.value_bytes as usize);
         let fits = |StepRef { verb, key, value, .. }| {
@@ -92,13 +92,13 @@ impl<'a> TransactionRef<'a> {
         };
         parts <= PARTS_MAX
             && self.counted <= COUNTED_MAX
-            && self.bytes.len() <= limits.transaction_bytes()
+            && self.bytes.len() <= limits.transaction_bytes_max()
             && self.steps().all(fits)
     }
 
     /// See [`Transaction::check`].
     pub(super) fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
-        if self.is_within(limits) { Ok(()) } else { Transaction::from(*self).check(limits) }
+        if self.is_surely_within_limits(limits) { Ok(()) } else { Transaction::from(*self).check(limits) }
     }
 }
 
@@ -151,7 +151,7 @@ impl From<StepRef<'_>> for Step {
             StepVerb::Delete => Self::Delete { key },
             StepVerb::Add { by } => Self::Add { key, by, ttl_ms },
             StepVerb::Insert => Self::Insert { prefix: key, value, ttl_ms },
-            StepVerb::Clear(end) => Self::Clear { keys: end.keys(key, Bytes::copy_from_slice) },
+            StepVerb::Clear(end) => Self::Clear { keys: end.into_keys(key, Bytes::copy_from_slice) },
             StepVerb::Touch => Self::Touch { key, ttl_ms },
             StepVerb::Replace => Self::Replace { key, value },
         }
@@ -159,7 +159,7 @@ impl From<StepRef<'_>> for Step {
 }
 
 impl RangeEnd<'_> {
-    fn keys(self, start: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> Keys {
+    fn into_keys(self, start: Bytes, copy: impl Fn(&[u8]) -> Bytes) -> Keys {
         match self {
             Self::WithPrefix => Keys::Prefix(start),
             Self::Before(end) => Keys::Range { start, end: end.map(copy) },
@@ -188,7 +188,7 @@ fn read_condition(rest: &mut Reader<'_>, copy: impl Fn(&[u8]) -> Bytes) -> Optio
         3 => {
             let (start, end) = read_range(rest)?;
             let pairs = u32::try_from(rest.number()?).ok()?..=u32::try_from(rest.number()?).ok()?;
-            Condition::Count { keys: end.keys(copy(start), copy), pairs, since: rest.number()? }
+            Condition::Count { keys: end.into_keys(copy(start), copy), pairs, since: rest.number()? }
         }
         _ => return None,
     })

@@ -20,19 +20,19 @@ pub type LeasedKeyExpiry = (Bytes, LogTime);
 
 impl Transaction {
     /// Marks the TTLs that this transaction sets as those of a lease.
-    pub(crate) fn of_lease(self) -> Self {
+    pub(crate) fn with_lease_mark(self) -> Self {
         let keys = Keys::Range { start: Bytes::new(), end: Some(Bytes::new()) };
         self.when(Condition::Count { keys, pairs: 0..=0, since: LEASE_MARK })
     }
 
-    pub(super) fn is_of_lease(&self) -> bool {
-        self.conditions.last().is_some_and(Condition::marks_lease)
+    pub(super) fn has_lease_mark(&self) -> bool {
+        self.conditions.last().is_some_and(Condition::is_lease_mark)
     }
 }
 
 impl Condition {
     /// Whether this is the mark, which counts as a transaction's last condition.
-    pub(super) fn marks_lease(&self) -> bool {
+    pub(super) fn is_lease_mark(&self) -> bool {
         matches!(self, Self::Count { since: LEASE_MARK, .. })
     }
 }
@@ -44,21 +44,21 @@ impl StateMachine {
     }
 
     /// The leased keys, in order.
-    pub(crate) fn leased(&self) -> impl Iterator<Item = LeasedKeyExpiry> {
+    pub(crate) fn leased_keys(&self) -> impl Iterator<Item = LeasedKeyExpiry> {
         let ttls = &self.pairs.ttls;
         ttls.leased.iter().filter_map(|key| Some((Bytes::copy_from_slice(key), *ttls.expiries.get(key)?)))
     }
 
     /// Tells a map that was loaded from a snapshot of a leased key. Ignored if the key has another expiry time.
-    pub(crate) fn recall_leased(&mut self, (key, end): &LeasedKeyExpiry) {
+    pub(crate) fn restore_leased_key(&mut self, (key, end): &LeasedKeyExpiry) {
         if self.pairs.ttls.expiries.get(&key[..]) == Some(end) {
-            self.pairs.ttls.lease(key);
+            self.pairs.ttls.mark_leased(key);
         }
     }
 
     /// How many ticks, up to `most`, remove all keys that have expired by `now`.
     pub(crate) fn ticks_to_expire(&self, now: LogTime, most: usize) -> usize {
-        self.pairs.ttls.ended(now).take(most * EXPIRED_PER_TICK).count().div_ceil(EXPIRED_PER_TICK)
+        self.pairs.ttls.expired_keys(now).take(most * EXPIRED_PER_TICK).count().div_ceil(EXPIRED_PER_TICK)
     }
 }
 
@@ -82,12 +82,12 @@ mod tests {
             let id = RequestId { session: SessionId(1), sequence: index, acked_below: index };
             let request = Request::Transact { owner, transact: Transact { id, transaction } };
             map.apply(Position::new(index, 1), Proposal { at: LogTime(0), request }).unwrap();
-            assert_eq!(map.leased().count(), usize::from(is_leased), "entry {index}");
+            assert_eq!(map.leased_keys().count(), usize::from(is_leased), "entry {index}");
         };
         let new = Transaction::new;
         check(new().put_for("k", "", ttl), false);
-        check(new().when(Condition::absent("k")).put_for("k", "", ttl).of_lease(), false);
-        check(new().touch("k", ttl).of_lease(), true);
+        check(new().when(Condition::absent("k")).put_for("k", "", ttl).with_lease_mark(), false);
+        check(new().touch("k", ttl).with_lease_mark(), true);
         check(new().replace("k", "other").append("k", "more"), true);
         let take_overs = [
             new().put_for("k", "", ttl),
@@ -97,14 +97,14 @@ mod tests {
             new().delete("k"),
         ];
         for take_over in take_overs {
-            check(new().put_for("k", "", ttl).of_lease(), true);
+            check(new().put_for("k", "", ttl).with_lease_mark(), true);
             check(take_over, false);
         }
     }
 
     #[test]
     fn the_lease_mark_of_a_transaction_matches_its_golden_bytes() {
-        let bytes = crate::codec::encode(&Transaction::new().of_lease(), 64).unwrap();
+        let bytes = crate::codec::encode(&Transaction::new().with_lease_mark(), 64).unwrap();
         assert_eq!(bytes, b"\x01\x03\x01\0\x01\0\0\0\xfd!desael\xff\0");
     }
 }

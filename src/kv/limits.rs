@@ -66,18 +66,18 @@ impl Limits {
     /// # Errors
     /// [`LimitsError`] names the first one that is not, and its range.
     pub fn validate(&self) -> Result<(), LimitsError> {
-        self.check_from(WINDOW_MIN)
+        self.check_ranges(WINDOW_MIN)
     }
 
     /// Checks that a map can work with these limits. [`validate`](Self::validate) also requires the window that clients need.
     ///
     /// # Errors
     /// [`LimitsError`] names the first one that is not in its range.
-    pub(super) fn check_workable(&self) -> Result<(), LimitsError> {
-        self.check_from(1)
+    pub(super) fn check_ranges_with_any_window(&self) -> Result<(), LimitsError> {
+        self.check_ranges(1)
     }
 
-    fn check_from(&self, window_min: u32) -> Result<(), LimitsError> {
+    fn check_ranges(&self, window_min: u32) -> Result<(), LimitsError> {
         let ranges = [
             ("key_bytes", u64::from(self.key_bytes), 1, u64::from(KEY_BYTES_MAX)),
             ("value_bytes", u64::from(self.value_bytes), 1, u64::from(VALUE_BYTES_MAX)),
@@ -120,27 +120,27 @@ impl Limits {
 
     /// Bytes of the longest encoded [`Proposal`](super::Proposal) under these limits.
     pub const fn proposal_bytes(&self) -> usize {
-        self.pair_bytes() + PROPOSAL_OVERHEAD
+        self.pair_bytes_max() + PROPOSAL_OVERHEAD
     }
 
     /// Bytes of the longest encoded [`Transaction`](super::Transaction) under these limits.
-    pub(super) const fn transaction_bytes(&self) -> usize {
+    pub(super) const fn transaction_bytes_max(&self) -> usize {
         self.proposal_bytes() - TRANSACT_OVERHEAD
     }
 
     /// Bytes of all values that one transaction may store.
-    pub(super) const fn stored_bytes(&self) -> u64 {
+    pub(super) const fn transaction_stored_bytes_max(&self) -> u64 {
         self.value_bytes as u64 + KEY_BYTES_MAX as u64
     }
 
     /// Bytes of the longest key and the longest value together.
-    const fn pair_bytes(&self) -> usize {
+    const fn pair_bytes_max(&self) -> usize {
         self.key_bytes as usize + self.value_bytes as usize
     }
 
     /// Bytes of the longest encoded [`Page`](super::Page) under these limits.
     pub const fn page_bytes(&self) -> usize {
-        let pair = self.pair_bytes();
+        let pair = self.pair_bytes_max();
         let data = if pair > PAGE_BYTES as usize { pair } else { PAGE_BYTES as usize };
         data + (PAGE_PAIRS as usize + 1) * PAIR_OVERHEAD
     }

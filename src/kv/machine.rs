@@ -21,7 +21,7 @@ use super::snapshot::write::Image;
 use super::span::Span;
 use super::store::pairs::{PairStore, Versioned};
 use super::store::tree::PREFETCH_KEYS;
-use super::store::ttl::{EXPIRED_PER_ENTRY, ended_by};
+use super::store::ttl::{EXPIRED_PER_ENTRY, expiries_allowed_for};
 use super::transaction::{Aborted, Transact, Transacted};
 use crate::codec::CodecError;
 
@@ -98,19 +98,22 @@ impl StateMachine {
         proposal: Proposal,
         observer: &mut impl Observer,
     ) -> ReadResult<Outcome> {
-        self.begin(position, proposal.at, ended_by(&proposal.request), observer)?;
+        self.begin_entry(position, proposal.at, expiries_allowed_for(&proposal.request), observer)?;
         match proposal.request {
-            Request::Open { owner } => Ok(self.open(owner)),
-            Request::Close { owner, session } => Ok(self.close(owner, session)),
+            Request::Open { owner } => Ok(self.open_session(owner)),
+            Request::Close { owner, session } => Ok(self.close_session(owner, session)),
             Request::Write { owner, write } => {
-                self.execute(owner, write.id, (&write.command).into(), observer)
+                self.execute_command(owner, write.id, (&write.command).into(), observer)
             }
             Request::Tick => Ok(Outcome::Ticked),
-            Request::Transact { owner, transact: Transact { id, transaction } } => {
-                self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| {
-                    pairs.transact(&transaction, version, now, limits, observer)
-                })
-            }
+            Request::Transact { owner, transact: Transact { id, transaction } } => self.execute_transaction(
+                owner,
+                id,
+                transaction.fingerprint(),
+                |pairs, version, now, limits| {
+                    pairs.transact_on_overlay(&transaction, version, now, limits, observer)
+                },
+            ),
         }
     }
 
@@ -163,17 +166,28 @@ impl StateMachine {
     ) -> ReadResult<Outcome> {
         match operation {
             Operation::Command(change) => {
-                self.begin(position, at, EXPIRED_PER_ENTRY, observer)?;
-                self.execute(owner, id, change, observer)
+                self.begin_entry(position, at, EXPIRED_PER_ENTRY, observer)?;
+                self.execute_command(owner, id, change, observer)
             }
             Operation::Transaction(transaction) => {
-                self.begin(position, at, EXPIRED_PER_ENTRY + transaction.step_count, observer)?;
-                self.transact(owner, id, transaction.fingerprint(), |pairs, version, now, limits| match pairs
-                    .transact_in_place(transaction, version, now, limits, observer)?
-                {
-                    Some(transacted) => Ok(Ok(transacted)),
-                    None => pairs.transact(&transaction.into(), version, now, limits, observer),
-                })
+                self.begin_entry(position, at, EXPIRED_PER_ENTRY + transaction.step_count, observer)?;
+                self.execute_transaction(
+                    owner,
+                    id,
+                    transaction.fingerprint(),
+                    |pairs, version, now, limits| match pairs.transact_in_place(
+                        transaction,
+                        version,
+                        now,
+                        limits,
+                        observer,
+                    )? {
+                        Some(transacted) => Ok(Ok(transacted)),
+                        None => {
+                            pairs.transact_on_overlay(&transaction.into(), version, now, limits, observer)
+                        }
+                    },
+                )
             }
         }
     }
@@ -190,19 +204,24 @@ impl StateMachine {
             return write.operation.keys().map(<[u8]>::to_vec).collect();
         }
         let Ok(Proposal { at, request }) = Proposal::decode(bytes, &self.limits) else { return Vec::new() };
-        self.pairs.ttls.ended(at).take(ended_by(&request)).map(|key| key.to_vec()).collect()
+        self.pairs
+            .ttls
+            .expired_keys(at)
+            .take(expiries_allowed_for(&request))
+            .map(|key| key.to_vec())
+            .collect()
     }
 
-    fn begin(
+    fn begin_entry(
         &mut self,
         position: Position,
         at: LogTime,
         ended_most: usize,
         observer: &mut impl Observer,
     ) -> ReadResult<()> {
-        self.move_to(position);
+        self.advance_to_next_entry(position);
         self.log_time = self.log_time.max(at);
-        self.sessions.expire(self.log_time, &self.limits);
+        self.sessions.expire_idle(self.log_time, &self.limits);
         self.pairs.remove_expired(self.log_time, ended_most, observer)
     }
 
@@ -210,20 +229,20 @@ impl StateMachine {
     ///
     /// # Panics
     /// As [`StateMachine::apply`].
-    pub fn skip(&mut self, position: Position) {
-        self.move_to(position);
+    pub fn skip_entry(&mut self, position: Position) {
+        self.advance_to_next_entry(position);
     }
 
     /// Jumps ahead to `position`, where the log of a restored cluster starts.
     ///
     /// # Panics
     /// If `position` is not after [`StateMachine::applied`].
-    pub fn pass_to(&mut self, position: Position) {
+    pub fn jump_to_position(&mut self, position: Position) {
         assert!(position.index > self.applied.index, "back from {} to {position}", self.applied);
         self.set_applied(position);
     }
 
-    fn move_to(&mut self, position: Position) {
+    fn advance_to_next_entry(&mut self, position: Position) {
         let applied = self.applied;
         assert!(position.index == applied.index.next(), "entry {position} does not follow {applied}");
         assert!(position.term >= applied.term, "entry {position} is older than {applied}");
@@ -235,7 +254,7 @@ impl StateMachine {
         self.pairs.layers.iter_mut().for_each(|layers| layers.index = position.index.0);
     }
 
-    fn open(&mut self, owner: Owner) -> Outcome {
+    fn open_session(&mut self, owner: Owner) -> Outcome {
         let session = SessionId(self.applied.index.0);
         match self.sessions.open(session, owner, self.log_time, &self.limits) {
             true => Outcome::Opened { session },
@@ -243,14 +262,14 @@ impl StateMachine {
         }
     }
 
-    fn close(&mut self, owner: Owner, session: SessionId) -> Outcome {
+    fn close_session(&mut self, owner: Owner, session: SessionId) -> Outcome {
         match self.sessions.close(session, owner, self.log_time, &self.limits) {
             Ok(()) => Outcome::Closed,
             Err(reason) => Outcome::Refused { reason },
         }
     }
 
-    fn execute(
+    fn execute_command(
         &mut self,
         owner: Owner,
         id: RequestId,
@@ -258,8 +277,9 @@ impl StateMachine {
         observer: &mut impl Observer,
     ) -> ReadResult<Outcome> {
         let version = self.applied.index.0;
-        let run = |pairs: &mut PairStore, limits: &Limits| pairs.execute(change, version, limits, observer);
-        Ok(match self.once(owner, id, change.fingerprint(), |kept| kept.reply(), run)? {
+        let run =
+            |pairs: &mut PairStore, limits: &Limits| pairs.execute_command(change, version, limits, observer);
+        Ok(match self.execute_once(owner, id, change.fingerprint(), |kept| kept.to_reply(), run)? {
             Ok((at, reply)) if at == self.applied.index => Outcome::Executed { at, reply },
             Ok((at, reply)) => Outcome::Duplicate { at, reply },
             Err(reason) => Outcome::Refused { reason },
@@ -267,7 +287,7 @@ impl StateMachine {
     }
 
     /// `run` gets the pairs, the entry's index, log time and the limits.
-    fn transact(
+    fn execute_transaction(
         &mut self,
         owner: Owner,
         id: RequestId,
@@ -277,14 +297,14 @@ impl StateMachine {
         self.version = FORMAT_VERSION;
         let (version, now) = (self.applied.index.0, self.log_time);
         let run = |pairs: &mut PairStore, limits: &Limits| run(pairs, version, now, limits);
-        Ok(match self.once(owner, id, fingerprint, |kept| kept.transacted(), run)? {
+        Ok(match self.execute_once(owner, id, fingerprint, |kept| kept.to_transaction_result(), run)? {
             Ok((at, result)) => Outcome::Transacted { at, result },
             Err(reason) => Outcome::Refused { reason },
         })
     }
 
     /// Runs a request unless its session has its result already. Returns the index of the entry that executed it, and the result.
-    fn once<R: Copy + Into<CachedReply>>(
+    fn execute_once<R: Copy + Into<CachedReply>>(
         &mut self,
         owner: Owner,
         id: RequestId,
@@ -292,9 +312,11 @@ impl StateMachine {
         recall: impl FnOnce(CachedReply) -> Option<R>,
         run: impl FnOnce(&mut PairStore, &Limits) -> ReadResult<R>,
     ) -> ReadResult<Result<(Index, R), SessionError>> {
-        Ok(match self.sessions.begin(owner, id, self.log_time, &self.limits) {
+        Ok(match self.sessions.begin_request(owner, id, self.log_time, &self.limits) {
             Err(reason) => Err(reason),
-            Ok((Some(executed), _)) if executed.is_another(fingerprint) => Err(SessionError::NumberTaken),
+            Ok((Some(executed), _)) if executed.is_other_request(fingerprint) => {
+                Err(SessionError::NumberTaken)
+            }
             Ok((Some(ExecutedRequest { at, reply, .. }), _)) => {
                 sometimes!("a write came twice and was answered from its session");
                 recall(reply).map(|result| (at, result)).ok_or(SessionError::NumberTaken)
@@ -352,7 +374,7 @@ impl StateMachine {
 
     /// The earliest log time at which a [`Request::Tick`] may remove a key; `None` if no key has a TTL.
     pub fn next_key_expiry(&self) -> Option<LogTime> {
-        self.pairs.ttls.next().map(|(end, _)| *end)
+        self.pairs.ttls.earliest_expiry().map(|(end, _)| *end)
     }
 
     /// Whether more keys have expired than the entries so far could remove.
@@ -361,7 +383,7 @@ impl StateMachine {
     }
 
     /// What is left of this key's TTL at the last entry's log time.
-    pub(crate) fn ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
+    pub(crate) fn remaining_ttl(&self, key: &[u8]) -> Option<std::time::Duration> {
         let end = self.pairs.ttls.expiries.get(key)?;
         Some(std::time::Duration::from_millis(end.0.saturating_sub(self.log_time.0)))
     }
@@ -397,7 +419,7 @@ impl StateMachine {
     }
 
     /// The earliest log time at which a [`Request::Tick`] may remove a session; `None` if there are no sessions.
-    pub fn next_expiry(&self) -> Option<LogTime> {
+    pub fn next_session_expiry(&self) -> Option<LogTime> {
         self.sessions.next_expiry(&self.limits)
     }
 

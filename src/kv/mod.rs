@@ -62,5 +62,5 @@ pub use self::transaction::{
     AbortReason, Aborted, COUNTED_MAX, Condition, PARTS_MAX, Step, Transact, Transacted, Transaction,
     TransactionError,
 };
-pub(crate) use self::transaction::{pushed_key, pushed_under, sum};
+pub(crate) use self::transaction::{add_to_decimal, pushed_key, pushed_keys_range};
 pub use crate::codec::CodecError;

@@ -98,7 +98,7 @@ impl<'a> WriteRef<'a> {
     /// for malformed bytes; `Proposal::decode` distinguishes those.
     pub(super) fn read_proposal(bytes: &'a [u8], limits: &Limits) -> Option<(LogTime, Self)> {
         let mut rest = Reader(Some(bytes).filter(|bytes| bytes.len() <= limits.proposal_bytes())?);
-        let (at, [tag], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_id(&mut rest)?);
+        let (at, [tag], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_request_id(&mut rest)?);
         let operation = match tag {
             WRITE_TAG => Operation::Command(CommandRef::read(&mut rest)?),
             TRANSACT_TAG => Operation::Transaction(TransactionRef::read(&mut rest)?),
@@ -108,12 +108,12 @@ impl<'a> WriteRef<'a> {
     }
 
     /// An entry's `kind`, and then the encoding of this write's [`Proposal`](super::Proposal).
-    pub(crate) fn payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
+    pub(crate) fn to_entry_payload(&self, kind: u8, at: LogTime) -> Vec<u8> {
         let mut out = Vec::with_capacity(1 + WRITE_OVERHEAD + self.operation.length());
         out.push(kind);
         put_number(&mut out, at.0);
         out.push(if self.operation.is_transaction() { TRANSACT_TAG } else { WRITE_TAG });
-        put_id(&mut out, self.owner, self.id);
+        put_request_id(&mut out, self.owner, self.id);
         match self.operation {
             Operation::Command(change) => change.encode(&mut out),
             Operation::Transaction(transaction) => out.extend_from_slice(transaction.bytes),
@@ -133,12 +133,12 @@ impl From<WriteRef<'_>> for Request {
     }
 }
 
-pub(super) fn read_id(rest: &mut Reader<'_>) -> Option<(Owner, RequestId)> {
+pub(super) fn read_request_id(rest: &mut Reader<'_>) -> Option<(Owner, RequestId)> {
     let (owner, session) = (Owner(rest.array()?), SessionId(rest.number()?));
     Some((owner, RequestId { session, sequence: rest.number()?, acked_below: rest.number()? }))
 }
 
-pub(super) fn put_id(out: &mut Vec<u8>, owner: Owner, id: RequestId) {
+pub(super) fn put_request_id(out: &mut Vec<u8>, owner: Owner, id: RequestId) {
     out.extend_from_slice(&owner.0);
     [id.session.0, id.sequence, id.acked_below].into_iter().for_each(|number| put_number(out, number));
 }

@@ -14,7 +14,7 @@ use super::query::history::Observer;
 use super::query::scan::Keys;
 use super::store::pairs::PairStore;
 use super::transaction::{
-    AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, pushed_key, sum,
+    AbortReason, Aborted, COUNTED_MAX, Condition, Step, Transacted, Transaction, add_to_decimal, pushed_key,
 };
 
 /// The pending changes of the steps so far.
@@ -54,16 +54,16 @@ impl From<TableError> for StepFailure {
 
 impl PairStore {
     /// The first condition that is not met, and what was found instead.
-    pub(super) fn first_unmet(&self, conditions: &[Condition]) -> ReadResult<Option<(usize, u64)>> {
+    pub(super) fn first_unmet_condition(&self, conditions: &[Condition]) -> ReadResult<Option<(usize, u64)>> {
         for (position, condition) in conditions.iter().enumerate() {
-            if let Some(current) = self.unmet(condition)? {
+            if let Some(current) = self.found_if_unmet(condition)? {
                 return Ok(Some((position, current)));
             }
         }
         Ok(None)
     }
 
-    pub(super) fn unmet(&self, condition: &Condition) -> ReadResult<Option<u64>> {
+    pub(super) fn found_if_unmet(&self, condition: &Condition) -> ReadResult<Option<u64>> {
         Ok(match condition {
             Condition::At { key, version } => Some(self.version(key)?).filter(|current| current != version),
             Condition::Present { key } => Some(self.version(key)?).filter(|current| *current == 0),
@@ -73,7 +73,7 @@ impl PairStore {
             },
             Condition::Count { keys, pairs, since } => {
                 let (mut count, mut too_new) = (0, None);
-                self.each_key(keys, None, |_, version| {
+                self.for_each_key(keys, None, |_, version| {
                     (count, too_new) = (count + 1, Some(version).filter(|version| version > since));
                     // One pair over the bound is enough to show that there are too many.
                     too_new.is_none() && count <= *pairs.end()
@@ -84,7 +84,7 @@ impl PairStore {
     }
 
     /// Executes a transaction atomically for the entry at index `version`.
-    pub(super) fn transact(
+    pub(super) fn transact_on_overlay(
         &mut self,
         transaction: &Transaction,
         version: u64,
@@ -95,12 +95,12 @@ impl PairStore {
         if transaction.check_parts(limits).is_err() {
             return Ok(Err(Aborted { step: 0, why: AbortReason::Outside }));
         }
-        if let Some((condition, current)) = self.first_unmet(&transaction.conditions)? {
+        if let Some((condition, current)) = self.first_unmet_condition(&transaction.conditions)? {
             return Ok(Ok(Transacted::Unmet { condition, current }));
         }
         let mut overlay = Overlay::new(self, version, now, limits);
         for (position, step) in transaction.steps.iter().enumerate() {
-            match overlay.play(position, step) {
+            match overlay.apply_step(position, step) {
                 Ok(()) => {}
                 Err(StepFailure::Aborted(why)) => return Ok(Err(Aborted { step: position, why })),
                 Err(StepFailure::TableRead(error)) => return Err(error),
@@ -109,14 +109,14 @@ impl PairStore {
         let Overlay { changed, expiries, number, .. } = overlay;
         for (key, value) in changed {
             match value {
-                Some(value) => self.store(&key, &value, version, observer)?,
-                None => _ = self.remove(&key, observer)?,
+                Some(value) => self.put_and_notify(&key, &value, version, observer)?,
+                None => _ = self.delete_and_notify(&key, observer)?,
             }
         }
         for (key, end) in expiries {
-            self.let_live(&key, end);
-            if end.is_some() && transaction.is_of_lease() {
-                self.ttls.lease(&key);
+            self.set_expiry(&key, end);
+            if end.is_some() && transaction.has_lease_mark() {
+                self.ttls.mark_leased(&key);
             }
         }
         Ok(Ok(Transacted::Done { version, number }))
@@ -129,10 +129,10 @@ impl<'a> Overlay<'a> {
         Self { pairs, limits, version, now, changed, expiries, stored: 0, cleared: 0, number: 0 }
     }
 
-    fn play(&mut self, position: usize, step: &Step) -> Result<(), StepFailure> {
+    fn apply_step(&mut self, position: usize, step: &Step) -> Result<(), StepFailure> {
         match step {
             Step::Put { key, value, ttl_ms } => {
-                self.let_live(key, *ttl_ms);
+                self.set_ttl(key, *ttl_ms);
                 self.store(key.clone(), value.clone())
             }
             Step::Append { key, value } => {
@@ -147,20 +147,20 @@ impl<'a> Overlay<'a> {
             Step::Add { key, by, ttl_ms } => {
                 let found = self.value(key)?;
                 if found.is_none() {
-                    self.let_live(key, *ttl_ms);
+                    self.set_ttl(key, *ttl_ms);
                 }
-                self.number = sum(found.as_deref(), *by)?;
+                self.number = add_to_decimal(found.as_deref(), *by)?;
                 self.store(key.clone(), self.number.to_string().into())
             }
             Step::Insert { prefix, value, ttl_ms } => {
                 let key = pushed_key(prefix, self.version, position);
-                self.let_live(&key, *ttl_ms);
+                self.set_ttl(&key, *ttl_ms);
                 self.store(key, value.clone())
             }
             Step::Touch { key, ttl_ms } => {
-                let is_there = self.has(key)?;
+                let is_there = self.contains_key(key)?;
                 if is_there {
-                    self.let_live(key, *ttl_ms);
+                    self.set_ttl(key, *ttl_ms);
                 }
                 self.number = is_there.into();
                 Ok(())
@@ -169,7 +169,7 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    fn let_live(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
+    fn set_ttl(&mut self, key: &Bytes, ttl_ms: Option<u64>) {
         let end = ttl_ms.map(|ttl| LogTime(self.now.0.saturating_add(ttl)));
         self.expiries.insert(key.clone(), end);
     }
@@ -187,7 +187,7 @@ impl<'a> Overlay<'a> {
         }
     }
 
-    fn has(&self, key: &[u8]) -> ReadResult<bool> {
+    fn contains_key(&self, key: &[u8]) -> ReadResult<bool> {
         self.changed
             .get(key)
             .map_or_else(|| Ok(self.pairs.find(key)?.is_some()), |changed| Ok(changed.is_some()))
@@ -197,7 +197,9 @@ impl<'a> Overlay<'a> {
     fn store(&mut self, key: Bytes, value: Bytes) -> Result<(), StepFailure> {
         let length = value.len() as u64;
         self.stored += length;
-        if self.limits.check_value(length).is_err() || self.stored > self.limits.stored_bytes() {
+        if self.limits.check_value(length).is_err()
+            || self.stored > self.limits.transaction_stored_bytes_max()
+        {
             return Err(AbortReason::TooLong.into());
         }
         self.changed.insert(key, Some(value));
@@ -207,12 +209,12 @@ impl<'a> Overlay<'a> {
     fn clear(&mut self, keys: &Keys) -> Result<(), StepFailure> {
         let room = (COUNTED_MAX as usize).saturating_sub(self.cleared);
         let mut there = Vec::new();
-        self.pairs.each_key(keys, None, |key, _| {
+        self.pairs.for_each_key(keys, None, |key, _| {
             there.push(Bytes::copy_from_slice(key));
             there.len() <= room
         })?;
-        let new = self.changed.range(Bytes::copy_from_slice(keys.first())..);
-        let new = new.map(|(key, _)| key.clone()).take_while(|key| keys.holds(key));
+        let new = self.changed.range(Bytes::copy_from_slice(keys.start_key())..);
+        let new = new.map(|(key, _)| key.clone()).take_while(|key| keys.is_before_end(key));
         there.extend(new.take(room + 1));
         if there.len() > room {
             return Err(AbortReason::TooMany.into());
@@ -220,7 +222,7 @@ impl<'a> Overlay<'a> {
         self.cleared += there.len();
         let mut removed = 0;
         for key in there {
-            removed += i64::from(self.has(&key)?);
+            removed += i64::from(self.contains_key(&key)?);
             self.remove(key);
         }
         self.number = removed;

@@ -13,7 +13,7 @@ use super::layers::ReadResult;
 use super::limits::Limits;
 use super::query::history::{Effect, Observer};
 use super::store::pairs::PairStore;
-use super::transaction::{Transacted, pushed_key, sum};
+use super::transaction::{Transacted, add_to_decimal, pushed_key};
 
 /// From this many puts on, whole pages may go into the tree.
 const BULK_PUTS_MIN: usize = 3;
@@ -35,7 +35,7 @@ enum PlannedValue<'a> {
 }
 
 impl PairStore {
-    /// As [`PairStore::transact`], if the transaction is plain. Otherwise `None`, and nothing has changed.
+    /// As [`PairStore::transact_on_overlay`], if the transaction is plain. Otherwise `None`, and nothing has changed.
     pub(super) fn transact_in_place(
         &mut self,
         transaction: TransactionRef<'_>,
@@ -44,38 +44,38 @@ impl PairStore {
         limits: &Limits,
         observer: &mut impl Observer,
     ) -> ReadResult<Option<Transacted>> {
-        if !transaction.is_within(limits) {
+        if !transaction.is_surely_within_limits(limits) {
             return Ok(None);
         }
         let mut is_of_lease = false;
         for (position, condition) in transaction.conditions().enumerate() {
-            if let Some(current) = self.unmet(&condition)? {
+            if let Some(current) = self.found_if_unmet(&condition)? {
                 return Ok(Some(Transacted::Unmet { condition: position, current }));
             }
-            is_of_lease = condition.marks_lease();
+            is_of_lease = condition.is_lease_mark();
         }
         let is_put = |step: StepRef<'_>| step.verb == StepVerb::Put && step.ttl_ms.is_none();
         if transaction.step_count >= BULK_PUTS_MIN && transaction.steps().all(is_put) {
-            return self.put_all(transaction, version, limits, observer);
+            return self.apply_bulk_puts(transaction, version, limits, observer);
         }
-        let Some((plan, number)) = self.plan(transaction, version, limits)? else { return Ok(None) };
+        let Some((plan, number)) = self.plan_steps(transaction, version, limits)? else { return Ok(None) };
         for PlannedStep { key, value, ttl_ms } in &plan {
             match value {
                 PlannedValue::Kept => {}
-                PlannedValue::Stored(value) => self.store(key, value, version, observer)?,
-                PlannedValue::Removed => _ = self.remove(key, observer)?,
+                PlannedValue::Stored(value) => self.put_and_notify(key, value, version, observer)?,
+                PlannedValue::Removed => _ = self.delete_and_notify(key, observer)?,
             }
             let Some(ttl_ms) = ttl_ms else { continue };
-            self.let_live(key, ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
+            self.set_expiry(key, ttl_ms.map(|ttl| LogTime(now.0.saturating_add(ttl))));
             if ttl_ms.is_some() && is_of_lease {
-                self.ttls.lease(key);
+                self.ttls.mark_leased(key);
             }
         }
         Ok(Some(Transacted::Done { version, number }))
     }
 
     /// The effects of the steps in key order, and the transaction's number.
-    fn plan<'a>(
+    fn plan_steps<'a>(
         &self,
         transaction: TransactionRef<'a>,
         version: u64,
@@ -89,7 +89,7 @@ impl PairStore {
                 StepVerb::Delete => (PlannedValue::Removed, None),
                 StepVerb::Add { by } => {
                     let found = self.value(key)?;
-                    let Ok(sum) = sum(found.as_deref(), by) else { return Ok(None) };
+                    let Ok(sum) = add_to_decimal(found.as_deref(), by) else { return Ok(None) };
                     number = sum;
                     (
                         PlannedValue::Stored(number.to_string().into_bytes().into()),
@@ -116,11 +116,11 @@ impl PairStore {
         }
         plan.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let are_distinct = plan.is_sorted_by(|one, next| one.key < next.key);
-        Ok((are_distinct && stored <= limits.stored_bytes()).then_some((plan, number)))
+        Ok((are_distinct && stored <= limits.transaction_stored_bytes_max()).then_some((plan, number)))
     }
 
     /// Runs steps that are all puts without a TTL.
-    fn put_all(
+    fn apply_bulk_puts(
         &mut self,
         transaction: TransactionRef<'_>,
         version: u64,
@@ -129,7 +129,9 @@ impl PairStore {
     ) -> ReadResult<Option<Transacted>> {
         let mut pairs = Vec::with_capacity(transaction.step_count);
         pairs.extend(transaction.steps().map(|step| (step.key, step.value)));
-        if pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>() > limits.stored_bytes() {
+        if pairs.iter().map(|(_, value)| value.len() as u64).sum::<u64>()
+            > limits.transaction_stored_bytes_max()
+        {
             return Ok(None);
         }
         if !pairs.is_sorted_by(|one, next| one.0 < next.0) {

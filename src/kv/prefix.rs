@@ -31,7 +31,7 @@ impl Prefixed for Keys {
                 start.prepend_prefix(prefix);
                 match end {
                     Some(end) => end.prepend_prefix(prefix),
-                    None => *end = end_of(prefix),
+                    None => *end = first_key_after_prefix(prefix),
                 }
             }
         }
@@ -39,20 +39,19 @@ impl Prefixed for Keys {
 }
 
 /// The first key after all keys that start with `prefix`; `None` if there is none.
-pub(super) fn end_of(prefix: &[u8]) -> Option<Bytes> {
+pub(super) fn first_key_after_prefix(prefix: &[u8]) -> Option<Bytes> {
     let last = prefix.iter().rposition(|byte| *byte < u8::MAX)?;
     Some([&prefix[..last], &[prefix[last] + 1]].concat().into())
 }
 
 impl Keys {
     /// Whether every key that can be in this range starts with `prefix`.
-    pub(crate) fn is_within(&self, prefix: &[u8]) -> bool {
-        self.first().starts_with(prefix)
+    pub(crate) fn is_within_prefix(&self, prefix: &[u8]) -> bool {
+        self.start_key().starts_with(prefix)
             && match self {
                 Self::Prefix(_) => true,
-                Self::Range { end, .. } => {
-                    end_of(prefix).is_none_or(|limit| end.as_ref().is_some_and(|end| *end <= limit))
-                }
+                Self::Range { end, .. } => first_key_after_prefix(prefix)
+                    .is_none_or(|limit| end.as_ref().is_some_and(|end| *end <= limit)),
             }
     }
 }

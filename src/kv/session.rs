@@ -47,7 +47,7 @@ pub(super) struct ExecutedRequest {
 
 impl ExecutedRequest {
     /// Whether `asked` is known to differ from the executed request.
-    pub(super) fn is_another(&self, asked: Fingerprint) -> bool {
+    pub(super) fn is_other_request(&self, asked: Fingerprint) -> bool {
         self.fingerprint.is_some_and(|executed| executed != asked)
     }
 }
@@ -87,7 +87,7 @@ pub(super) struct ReplySlot<'a> {
 
 impl ReplySlot<'_> {
     pub(super) fn record(self, executed: ExecutedRequest) {
-        let position = self.session.place(executed.sequence);
+        let position = self.session.replies_below(executed.sequence);
         self.session.replies.insert(position, executed);
         *self.replies += 1;
     }
@@ -105,7 +105,9 @@ impl Sessions {
     /// Whether a request with this id would get a cached reply instead of being executed.
     pub(super) fn has_executed(&self, RequestId { session, sequence, .. }: RequestId) -> bool {
         let session = self.table.get(&session);
-        session.is_some_and(|session| session.look_up(sequence, u32::MAX).is_ok_and(|found| found.is_some()))
+        session.is_some_and(|session| {
+            session.find_cached_reply(sequence, u32::MAX).is_ok_and(|found| found.is_some())
+        })
     }
 
     /// The earliest log time at which an entry may find a session to expire.
@@ -140,24 +142,24 @@ impl Sessions {
         now: LogTime,
         limits: &Limits,
     ) -> Result<(), SessionError> {
-        live(&mut self.table, id, owner, now, limits)?;
+        live_session(&mut self.table, id, owner, now, limits)?;
         self.remove(id);
         Ok(())
     }
 
     /// Updates the session's last use and acknowledgements, and returns the cached reply if the request was executed before. If
     /// there is none, the caller executes the request and records it in the vacancy.
-    pub(super) fn begin(
+    pub(super) fn begin_request(
         &mut self,
         owner: Owner,
         number: RequestId,
         now: LogTime,
         limits: &Limits,
     ) -> Result<(Option<ExecutedRequest>, ReplySlot<'_>), SessionError> {
-        let session = live(&mut self.table, number.session, owner, now, limits)?;
+        let session = live_session(&mut self.table, number.session, owner, now, limits)?;
         session.last_used = now;
         self.replies -= session.acknowledge(number.acked_below);
-        let found = session.look_up(number.sequence, limits.window)?;
+        let found = session.find_cached_reply(number.sequence, limits.window)?;
         Ok((found, ReplySlot { session, replies: &mut self.replies }))
     }
 
@@ -169,14 +171,14 @@ impl Sessions {
     }
 
     /// Processes the head of the expiry queue: requeues sessions used since they were queued, and removes the others.
-    pub(super) fn expire(&mut self, now: LogTime, limits: &Limits) {
+    pub(super) fn expire_idle(&mut self, now: LogTime, limits: &Limits) {
         for _ in 0..EXPIRED_PER_ENTRY {
-            if !self.queued_min.is_over(limits.session_ttl_ms, now) {
+            if !self.queued_min.has_expired(limits.session_ttl_ms, now) {
                 return;
             }
             let Some(&(queued, id)) = self.queue.get_min() else { return };
             self.queued_min = queued;
-            if queued.is_over(limits.session_ttl_ms, now) {
+            if queued.has_expired(limits.session_ttl_ms, now) {
                 self.expire_or_requeue(id, now, limits);
             }
         }
@@ -184,7 +186,7 @@ impl Sessions {
 
     fn expire_or_requeue(&mut self, id: SessionId, now: LogTime, limits: &Limits) {
         match self.table.get_mut(&id) {
-            Some(session) if !session.last_used.is_over(limits.session_ttl_ms, now) => {
+            Some(session) if !session.last_used.has_expired(limits.session_ttl_ms, now) => {
                 sometimes!("a session that was due had been used since");
                 let session = Arc::make_mut(session);
                 self.queue.remove(&(session.queued, id));
@@ -200,7 +202,7 @@ impl Sessions {
 }
 
 /// The session, if it exists and belongs to `owner`. A session past its TTL is expired even if it is still queued.
-fn live<'a>(
+fn live_session<'a>(
     table: &'a mut OrdMap<SessionId, Arc<Session>>,
     id: SessionId,
     owner: Owner,
@@ -208,7 +210,7 @@ fn live<'a>(
     limits: &Limits,
 ) -> Result<&'a mut Session, SessionError> {
     let session = table.get_mut(&id).ok_or(SessionError::SessionExpired)?;
-    if session.last_used.is_over(limits.session_ttl_ms, now) {
+    if session.last_used.has_expired(limits.session_ttl_ms, now) {
         return Err(SessionError::SessionExpired);
     }
     if session.owner != owner {
@@ -219,11 +221,11 @@ fn live<'a>(
 
 impl Session {
     pub(super) fn unacknowledged(&self) -> &[ExecutedRequest] {
-        &self.replies[self.place(self.acked_below)..]
+        &self.replies[self.replies_below(self.acked_below)..]
     }
 
     /// How many replies are below `sequence`. The numbers seldom have gaps, and then no search is needed.
-    fn place(&self, sequence: u64) -> usize {
+    fn replies_below(&self, sequence: u64) -> usize {
         let replies = &self.replies[..];
         let distance = replies.first().map_or(0, |first| sequence.saturating_sub(first.sequence));
         let most = distance.min(replies.len() as u64) as usize;
@@ -240,7 +242,7 @@ impl Session {
         if acked_below <= self.acked_below {
             return 0;
         }
-        let (before, acknowledged) = (self.place(self.acked_below), self.place(acked_below));
+        let (before, acknowledged) = (self.replies_below(self.acked_below), self.replies_below(acked_below));
         self.acked_below = acked_below;
         if acknowledged * 4 >= self.replies.len() {
             self.replies.drain(..acknowledged);
@@ -252,7 +254,7 @@ impl Session {
         acknowledged - before
     }
 
-    fn look_up(&self, sequence: u64, window: u32) -> Result<Option<ExecutedRequest>, SessionError> {
+    fn find_cached_reply(&self, sequence: u64, window: u32) -> Result<Option<ExecutedRequest>, SessionError> {
         let acked_below = self.acked_below;
         let Some(distance) = sequence.checked_sub(acked_below) else {
             sometimes!("a write came again after its client had its answer");
@@ -263,6 +265,6 @@ impl Session {
                 below: acked_below.saturating_add(u64::from(window)),
             });
         }
-        Ok(self.replies.get(self.place(sequence)).filter(|kept| kept.sequence == sequence).copied())
+        Ok(self.replies.get(self.replies_below(sequence)).filter(|kept| kept.sequence == sequence).copied())
     }
 }

@@ -10,7 +10,7 @@
 //! | padding   | zeros                                                                                           |
 
 use super::command::{LogTime, Owner, Proposal, RequestId};
-use super::operation::{Operation, WRITE_OVERHEAD, WriteRef, put_id, read_id};
+use super::operation::{Operation, WRITE_OVERHEAD, WriteRef, put_request_id, read_request_id};
 use crate::codec::{Reader, put_number};
 
 /// The decoded body of a span entry.
@@ -38,7 +38,7 @@ impl<'a> Span<'a> {
     fn read(count: usize, mut rest: Reader<'a>) -> Option<Self> {
         let (at, mut writes) = (LogTime(rest.number()?), Vec::with_capacity(count.min(rest.0.len() / 2)));
         while writes.len() < count {
-            let ([more], (owner, first)) = (rest.array()?, read_id(&mut rest)?);
+            let ([more], (owner, first)) = (rest.array()?, read_request_id(&mut rest)?);
             for sequence in first.sequence..=first.sequence.checked_add(more.into())? {
                 writes.push(WriteRef {
                     owner,
@@ -61,7 +61,7 @@ impl<'a> Span<'a> {
     }
 
     /// How many of its writes are transactions.
-    pub fn transactions(&self) -> usize {
+    pub fn transaction_count(&self) -> usize {
         self.writes.iter().filter(|write| write.operation.is_transaction()).count()
     }
 }
@@ -86,7 +86,7 @@ impl SpanBuilder {
     }
 
     /// An upper bound of its bytes with one more write.
-    pub(crate) fn bytes_with(&self, operation: Operation<'_>) -> usize {
+    pub(crate) fn bytes_bound_with(&self, operation: Operation<'_>) -> usize {
         self.bytes.len() + operation.length() + WRITE_OVERHEAD
     }
 
@@ -110,14 +110,14 @@ impl SpanBuilder {
     fn begin_run(&mut self, owner: Owner, id: RequestId) -> usize {
         let offset = self.bytes.len();
         self.bytes.push(0);
-        put_id(&mut self.bytes, owner, id);
+        put_request_id(&mut self.bytes, owner, id);
         offset
     }
 
     /// Its write with the log time, if it has exactly one.
-    pub(crate) fn only(&self) -> Option<(LogTime, WriteRef<'_>)> {
+    pub(crate) fn single_write(&self) -> Option<(LogTime, WriteRef<'_>)> {
         let mut rest = Reader(Some(&self.bytes).filter(|_| self.count == 1)?);
-        let (at, [_], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_id(&mut rest)?);
+        let (at, [_], (owner, id)) = (LogTime(rest.number()?), rest.array()?, read_request_id(&mut rest)?);
         Some((at, WriteRef { owner, id, operation: Operation::read(&mut rest)? }))
     }
 
@@ -142,10 +142,10 @@ mod tests {
         }
     }
 
-    fn built(writes: &[WriteRef<'_>]) -> SpanBuilder {
+    fn build_span(writes: &[WriteRef<'_>]) -> SpanBuilder {
         let mut builder = SpanBuilder::default();
         for write in writes {
-            let bound = builder.bytes_with(write.operation);
+            let bound = builder.bytes_bound_with(write.operation);
             builder.push(LogTime(9), *write);
             assert!(builder.bytes().len() <= bound);
         }
@@ -171,7 +171,7 @@ mod tests {
             b"\x03\x01k\x05\x01v",
         ]
         .concat();
-        assert_eq!(built(&writes).bytes(), golden);
+        assert_eq!(build_span(&writes).bytes(), golden);
         assert_eq!(Span::decode(3, &[&golden[..], &[0; 5]].concat()).unwrap().writes, writes);
         assert!((0..golden.len()).all(|length| Span::decode(3, &golden[..length]).is_err()));
         assert!([1, 2, 4].iter().all(|count| Span::decode(*count, &golden).is_err()));
@@ -186,16 +186,16 @@ mod tests {
         let writes =
             [WriteRef { operation, ..write(1, 2, CommandVerb::Put) }, write(1, 3, CommandVerb::Delete)];
         let golden = [&[9, 1][..], &[1; 16], &[7, 2, 1], transaction, b"\x02\x01k"].concat();
-        assert_eq!(built(&writes).bytes(), golden);
+        assert_eq!(build_span(&writes).bytes(), golden);
         let span = Span::decode(2, &golden).unwrap();
-        assert_eq!((span.transactions(), &span.writes[..]), (1, &writes[..]));
+        assert_eq!((span.transaction_count(), &span.writes[..]), (1, &writes[..]));
         let expected = crate::kv::Transaction::new().when(crate::kv::Condition::present("k")).add("n", -1);
         let first = span.proposals().next().unwrap().request;
         assert!(
             matches!(first, crate::kv::Request::Transact { transact, .. } if transact.transaction == expected)
         );
         assert!((0..golden.len()).all(|length| Span::decode(2, &golden[..length]).is_err()));
-        assert_eq!(built(&writes[..1]).only(), Some((LogTime(9), writes[0])));
+        assert_eq!(build_span(&writes[..1]).single_write(), Some((LogTime(9), writes[0])));
     }
 
     #[test]
@@ -203,8 +203,8 @@ mod tests {
         let sequences = [1, 2, 4, 4, u64::MAX - 1, u64::MAX, 0].into_iter().chain(10..310);
         let mut writes: Vec<_> = sequences.map(|sequence| write(1, sequence, CommandVerb::Append)).collect();
         writes[1].id.acked_below = 2;
-        assert_eq!(Span::decode(writes.len(), built(&writes).bytes()).unwrap().writes, writes);
-        assert_eq!(built(&writes[..1]).only(), Some((LogTime(9), writes[0])));
-        assert_eq!(built(&writes[..2]).only(), None);
+        assert_eq!(Span::decode(writes.len(), build_span(&writes).bytes()).unwrap().writes, writes);
+        assert_eq!(build_span(&writes[..1]).single_write(), Some((LogTime(9), writes[0])));
+        assert_eq!(build_span(&writes[..2]).single_write(), None);
     }
 }

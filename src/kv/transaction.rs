@@ -280,7 +280,7 @@ impl Condition {
     }
 
     /// The maximum number of pairs that the condition counts.
-    pub(super) fn counted(&self) -> u32 {
+    pub(super) fn counted_pairs_max(&self) -> u32 {
         match self {
             Self::At { .. } | Self::Present { .. } | Self::Holds { .. } => 0,
             Self::Count { pairs, .. } => *pairs.end(),
@@ -290,7 +290,7 @@ impl Condition {
     pub(super) fn longest_key(&self) -> usize {
         match self {
             Self::At { key, .. } | Self::Present { key } | Self::Holds { key, .. } => key.len(),
-            Self::Count { keys, .. } => keys.longest(),
+            Self::Count { keys, .. } => keys.longest_bound(),
         }
     }
 
@@ -299,7 +299,7 @@ impl Condition {
         match self {
             Self::At { key, .. } | Self::Present { key } => key.len(),
             Self::Holds { key, value } => key.len() + value.len(),
-            Self::Count { keys, .. } => keys.length(),
+            Self::Count { keys, .. } => keys.bounds_length(),
         }
     }
 }
@@ -331,7 +331,7 @@ impl Step {
             | Self::Replace { key, value }
             | Self::Insert { prefix: key, value, .. } => key.len() + value.len(),
             Self::Delete { key } | Self::Add { key, .. } | Self::Touch { key, .. } => key.len(),
-            Self::Clear { keys } => keys.length(),
+            Self::Clear { keys } => keys.bounds_length(),
         }
     }
 }
@@ -352,81 +352,85 @@ impl Transaction {
     /// Stores `value` under `key`, replacing any old value and removing any TTL.
     #[must_use]
     pub fn put(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Put { key: copy(key), value: copy(value), ttl_ms: None })
+        self.with_step(Step::Put { key: copy(key), value: copy(value), ttl_ms: None })
     }
 
     /// Stores `value` under `key`, which expires after `ttl`.
     #[must_use]
     pub fn put_for(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.step(Step::Put { key: copy(key), value: copy(value), ttl_ms: Some(milliseconds(ttl)) })
+        self.with_step(Step::Put { key: copy(key), value: copy(value), ttl_ms: Some(ttl_as_millis(ttl)) })
     }
 
     /// Stores `value` under `key` and keeps the key's TTL.
     #[must_use]
     pub fn replace(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Replace { key: copy(key), value: copy(value) })
+        self.with_step(Step::Replace { key: copy(key), value: copy(value) })
     }
 
     /// Appends `value` to the value of `key`, creating the key if it is absent.
     #[must_use]
     pub fn append(self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Append { key: copy(key), value: copy(value) })
+        self.with_step(Step::Append { key: copy(key), value: copy(value) })
     }
 
     /// Removes `key` if it exists.
     #[must_use]
     pub fn delete(self, key: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Delete { key: copy(key) })
+        self.with_step(Step::Delete { key: copy(key) })
     }
 
     /// Adds to the decimal number that `key` holds; an absent key counts as 0.
     #[must_use]
     pub fn add(self, key: impl AsRef<[u8]>, by: i64) -> Self {
-        self.step(Step::Add { key: copy(key), by, ttl_ms: None })
+        self.with_step(Step::Add { key: copy(key), by, ttl_ms: None })
     }
 
     /// As [`add`](Self::add). If this creates the key, the key expires after `ttl`; later additions do not extend the TTL.
     #[must_use]
     pub fn add_for(self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) -> Self {
-        self.step(Step::Add { key: copy(key), by, ttl_ms: Some(milliseconds(ttl)) })
+        self.with_step(Step::Add { key: copy(key), by, ttl_ms: Some(ttl_as_millis(ttl)) })
     }
 
     /// Stores `value` under a new key that sorts after all keys previously pushed with this prefix: `prefix`, then 19
     /// hexadecimal digits (16 for the transaction's version, 3 for the step). See [`pushed_keys`](Self::pushed_keys).
     #[must_use]
     pub fn push(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), ttl_ms: None })
+        self.with_step(Step::Insert { prefix: copy(prefix), value: copy(value), ttl_ms: None })
     }
 
     /// As [`push`](Self::push), but the new key expires after `ttl`.
     #[must_use]
     pub fn push_for(self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.step(Step::Insert { prefix: copy(prefix), value: copy(value), ttl_ms: Some(milliseconds(ttl)) })
+        self.with_step(Step::Insert {
+            prefix: copy(prefix),
+            value: copy(value),
+            ttl_ms: Some(ttl_as_millis(ttl)),
+        })
     }
 
     /// Sets `key`, if it exists, to expire `ttl` from now. Its value and version are unchanged.
     #[must_use]
     pub fn touch(self, key: impl AsRef<[u8]>, ttl: Duration) -> Self {
-        self.step(Step::Touch { key: copy(key), ttl_ms: Some(milliseconds(ttl)) })
+        self.with_step(Step::Touch { key: copy(key), ttl_ms: Some(ttl_as_millis(ttl)) })
     }
 
     /// Removes the TTL of `key`, if the key exists. Its value and version are unchanged.
     #[must_use]
     pub fn keep(self, key: impl AsRef<[u8]>) -> Self {
-        self.step(Step::Touch { key: copy(key), ttl_ms: None })
+        self.with_step(Step::Touch { key: copy(key), ttl_ms: None })
     }
 
     /// Removes all keys in a range, which may hold at most 1,024.
     #[must_use]
     pub fn clear(self, keys: Keys) -> Self {
-        self.step(Step::Clear { keys })
+        self.with_step(Step::Clear { keys })
     }
 
-    pub(crate) fn of(steps: Vec<Step>) -> Self {
+    pub(crate) fn from_steps(steps: Vec<Step>) -> Self {
         Self { conditions: Vec::new(), steps }
     }
 
-    pub(crate) fn step(mut self, step: Step) -> Self {
+    pub(crate) fn with_step(mut self, step: Step) -> Self {
         self.steps.push(step);
         self
     }
@@ -458,14 +462,14 @@ impl Transaction {
     }
 
     /// The approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let conditions = self.conditions.iter().map(|condition| size_of::<Condition>() + condition.length());
         let steps = self.steps.iter().map(|step| size_of::<Step>() + step.length());
         conditions.chain(steps).sum()
     }
 
     /// An upper bound of its encoded length.
-    pub(super) fn length_bound(&self) -> usize {
+    pub(super) fn encoded_length_bound(&self) -> usize {
         let lengths =
             self.conditions.iter().map(Condition::length).chain(self.steps.iter().map(Step::length));
         lengths.fold(PART_OVERHEAD, |bound, length| bound + length + PART_OVERHEAD)
@@ -482,9 +486,10 @@ impl Transaction {
     /// [`TransactionError`] says which limit and by how much.
     pub fn check(&self, limits: &Limits) -> Result<(), TransactionError> {
         self.check_parts(limits)?;
-        let limit = limits.transaction_bytes();
-        let length =
-            Some(self.length_bound()).filter(|bound| *bound <= limit).unwrap_or_else(|| codec::length(self));
+        let limit = limits.transaction_bytes_max();
+        let length = Some(self.encoded_length_bound())
+            .filter(|bound| *bound <= limit)
+            .unwrap_or_else(|| codec::length(self));
         if length > limit { Err(TransactionError::Length { length, limit }) } else { Ok(()) }
     }
 
@@ -498,7 +503,7 @@ impl Transaction {
             return Err(TransactionError::Parts { found });
         }
         self.steps.iter().try_for_each(|step| step.check(limits))?;
-        let counted = || self.conditions.iter().map(|condition| u64::from(condition.counted()));
+        let counted = || self.conditions.iter().map(|condition| u64::from(condition.counted_pairs_max()));
         let alone = counted().find(|pairs| *pairs > u64::from(COUNTED_MAX));
         let together = Some(counted().sum()).filter(|pairs| *pairs > COUNTED_TOGETHER_MAX);
         alone.or(together).map_or(Ok(()), |found| Err(TransactionError::Counted { found }))
@@ -511,12 +516,12 @@ pub(crate) fn pushed_key(prefix: &[u8], version: u64, step: usize) -> Bytes {
 }
 
 /// A range with the keys that pushes under `prefix` create, as long as log indexes are below 2^52.
-pub(crate) fn pushed_under(prefix: &[u8]) -> Keys {
+pub(crate) fn pushed_keys_range(prefix: &[u8]) -> Keys {
     Keys::prefix([prefix, b"000"].concat())
 }
 
 /// The result of an add step on a key that holds `value`.
-pub(crate) fn sum(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
+pub(crate) fn add_to_decimal(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
     let text = std::str::from_utf8(value.unwrap_or(b"0")).map_err(|_| AbortReason::NoNumber)?;
     // Accept the canonical form only: `007` or `+49` is more likely a name than a count.
     let is_canonical = matches!(text.as_bytes(), [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
@@ -525,7 +530,7 @@ pub(crate) fn sum(value: Option<&[u8]>, by: i64) -> Result<i64, AbortReason> {
 }
 
 /// Rounds up, so that a TTL is never shorter than requested.
-fn milliseconds(ttl: Duration) -> u64 {
+fn ttl_as_millis(ttl: Duration) -> u64 {
     u64::try_from(ttl.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }
 

@@ -20,7 +20,7 @@ const KEY_BYTES: usize = 256;
 
 impl Transaction {
     /// The void for a write of `key`. A client that may write the key may send it.
-    pub(crate) fn void(key: &[u8]) -> Self {
+    pub(crate) fn void_for_key(key: &[u8]) -> Self {
         Self::new().when(Condition::at(key.get(..KEY_BYTES).unwrap_or(key), NO_VERSION))
     }
 
@@ -29,7 +29,7 @@ impl Transaction {
     }
 
     /// The key of the first step, or where its range starts. `None`: there is no step.
-    pub(crate) fn first_written(&self) -> Option<&[u8]> {
+    pub(crate) fn first_written_key(&self) -> Option<&[u8]> {
         Some(match self.parts().1.first()? {
             Step::Put { key, .. }
             | Step::Append { key, .. }
@@ -38,7 +38,7 @@ impl Transaction {
             | Step::Touch { key, .. }
             | Step::Replace { key, .. }
             | Step::Insert { prefix: key, .. } => key,
-            Step::Clear { keys } => keys.first(),
+            Step::Clear { keys } => keys.start_key(),
         })
     }
 }
@@ -51,7 +51,7 @@ impl Operation<'_> {
 
 impl StateMachine {
     /// The outcome of a request whose sequence number was executed before, which needs no new entry. `None`: it was not.
-    pub(crate) fn recall(&self, request: &Request) -> Option<Outcome> {
+    pub(crate) fn cached_outcome(&self, request: &Request) -> Option<Outcome> {
         request.id().filter(|(_, id)| self.sessions.has_executed(*id))?;
         let next = Position { index: self.applied.index.next(), term: self.applied.term };
         // The session alone answers it.

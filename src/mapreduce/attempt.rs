@@ -57,64 +57,69 @@ impl From<Error> for AttemptFailure {
 impl TaskAttempt {
     /// Runs the task. On success its files are durable; otherwise they are removed.
     pub(super) fn run(&self) -> Result<(), AttemptFailure> {
-        let result = catch_unwind(AssertUnwindSafe(|| self.work()));
+        let result = catch_unwind(AssertUnwindSafe(|| self.run_and_sync()));
         let result = result.unwrap_or_else(|panic| Err(AttemptFailure::Program(panic_message(&*panic))));
         let result = if self.control.is_stopped() { Err(AttemptFailure::Stopped) } else { result };
         if result.is_err() {
-            self.paths.discard(self.number);
+            self.paths.remove_attempt_files(self.number);
         }
         result
     }
 
-    fn work(&self) -> Result<(), AttemptFailure> {
+    fn run_and_sync(&self) -> Result<(), AttemptFailure> {
         match self.task.kind {
-            TaskKind::Map => self.map(self.task.number)?,
-            TaskKind::Reduce => self.reduce()?,
+            TaskKind::Map => self.run_map(self.task.number)?,
+            TaskKind::Reduce => self.run_reduce()?,
         }
         Ok(sync_folder(&self.paths.work)?)
     }
 
-    fn map(&self, map: u32) -> Result<(), AttemptFailure> {
-        let scratch = |number| self.scratch(number);
+    fn run_map(&self, map: u32) -> Result<(), AttemptFailure> {
+        let scratch = |number| self.scratch_path(number);
         let mut sorter = Sorter::new(self.reducers, self.limits.memory, &scratch, &self.control);
         let part = self.parts.get(map as usize);
         let part = part.ok_or_else(|| Error::Damaged(format!("the job has no file for map {map}")))?;
         let lines = part.open(&self.paths.dir).map_err(|error| match error {
             // The input file has changed. Other workers see that too, unless this machine has a different copy.
-            Error::Refused(message) => {
-                AttemptFailure::Program(format!("{message}. Put it back, or, {}", self.paths.anew()))
-            }
+            Error::Refused(message) => AttemptFailure::Program(format!(
+                "{message}. Put it back, or, {}",
+                self.paths.restart_instructions()
+            )),
             error => error.into(),
         })?;
         if let Some(lines) = lines {
             match &self.program {
                 Program::Commands { map, .. } => {
-                    commands::map(map, part, lines, &self.paths.dir, &self.control, &mut sorter)?;
+                    commands::run_map_command(map, part, lines, &self.paths.dir, &self.control, &mut sorter)?;
                 }
                 Program::Library(program) => {
-                    library::map(&**program, &part.name, lines, &self.control, &mut sorter)?
+                    library::run_map_function(&**program, &part.name, lines, &self.control, &mut sorter)?
                 }
             }
         }
-        let path_of = |reduce| self.paths.part_of(map, reduce, self.number);
+        let path_of = |reduce| self.paths.attempt_map_output(map, reduce, self.number);
         Ok(sorter.finish(self.limits.open_files, path_of)?)
     }
 
     /// Runs the reduce task. If map output is unreadable, reruns those map tasks and tries once more.
-    fn reduce(&self) -> Result<(), AttemptFailure> {
+    fn run_reduce(&self) -> Result<(), AttemptFailure> {
         let reduced = self.reduce_once();
         let Err(AttemptFailure::Local(Error::Damaged(_) | Error::File { what: "read", .. })) = reduced else {
             return reduced;
         };
-        let lost: Vec<u32> = self.all_maps().filter(|map| !self.is_whole(*map)).collect();
+        let lost: Vec<u32> = self.all_maps().filter(|map| !self.is_map_output_intact(*map)).collect();
         // A missing work directory means that the job is over.
         if lost.is_empty() || !self.paths.work.exists() {
             return reduced;
         }
         for map in lost {
             tracing::warn!(map, "map output is lost or damaged: running the map task again");
-            self.map(map)?;
-            self.paths.settle(TaskId { kind: TaskKind::Map, number: map }, self.number, self.reducers)?;
+            self.run_map(map)?;
+            self.paths.rename_committed_files(
+                TaskId { kind: TaskKind::Map, number: map },
+                self.number,
+                self.reducers,
+            )?;
         }
         self.reduce_once()
     }
@@ -124,41 +129,41 @@ impl TaskAttempt {
     }
 
     /// The output of a map task for this reduce task.
-    fn part(&self, map: u32) -> ListOpener<'_> {
+    fn map_output_opener(&self, map: u32) -> ListOpener<'_> {
         let attempt = self.maps.get(map as usize).copied().unwrap_or_default();
         Box::new(move || {
-            let (file, path) = self.paths.open_part(map, self.task.number, attempt)?;
+            let (file, path) = self.paths.open_map_output(map, self.task.number, attempt)?;
             SortedListReader::open(file, path, 0)
         })
     }
 
-    fn is_whole(&self, map: u32) -> bool {
+    fn is_map_output_intact(&self, map: u32) -> bool {
         let read = || -> Result<(), Error> {
-            let mut part = self.merge(map..map + 1)?;
+            let mut part = self.merge_map_outputs(map..map + 1)?;
             while part.next()?.is_some() {}
             Ok(())
         };
         read().is_ok()
     }
 
-    fn merge(&self, maps: std::ops::Range<u32>) -> Result<Merge<'_>, Error> {
-        let parts = maps.map(|map| self.part(map));
-        Merge::new(&self.control, parts, self.limits.open_files, |number| self.scratch(number))
+    fn merge_map_outputs(&self, maps: std::ops::Range<u32>) -> Result<Merge<'_>, Error> {
+        let parts = maps.map(|map| self.map_output_opener(map));
+        Merge::new(&self.control, parts, self.limits.open_files, |number| self.scratch_path(number))
     }
 
     fn reduce_once(&self) -> Result<(), AttemptFailure> {
-        let merge = self.merge(self.all_maps())?;
-        let path = self.paths.result_of(self.task.number, self.number);
+        let merge = self.merge_map_outputs(self.all_maps())?;
+        let path = self.paths.attempt_result_file(self.task.number, self.number);
         match &self.program {
             Program::Commands { reduce, .. } => {
-                commands::reduce(reduce, merge, &path, &self.paths.dir, &self.control)
+                commands::run_reduce_command(reduce, merge, &path, &self.paths.dir, &self.control)
             }
-            Program::Library(program) => library::reduce(&**program, merge, &path),
+            Program::Library(program) => library::run_reduce_function(&**program, merge, &path),
         }
     }
 
     /// The path of a spill file. Like every file of an attempt, its name contains the attempt number.
-    fn scratch(&self, number: usize) -> PathBuf {
+    fn scratch_path(&self, number: usize) -> PathBuf {
         let kind = self.task.kind.name();
         self.paths.work.join(format!("{kind}-{}.{}.{number}", self.task.number, self.number))
     }

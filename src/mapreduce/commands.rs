@@ -27,7 +27,7 @@ const STDERR_BYTES_MAX: usize = 2_000;
 const PIPE_BYTES: usize = 64 * 1024;
 
 /// Runs the map command over the lines of a part, and sorts what it prints.
-pub(super) fn map(
+pub(super) fn run_map_command(
     command: &str,
     part: &InputSplit,
     mut lines: SplitReader,
@@ -35,7 +35,7 @@ pub(super) fn map(
     control: &AttemptControl,
     sorter: &mut Sorter<'_>,
 ) -> Result<(), AttemptFailure> {
-    let mut shell = shell(command, dir);
+    let mut shell = shell_command(command, dir);
     let (number, count) = part.number;
     shell.env("RAFTMAP_FILE", &part.name).env("RAFTMAP_PART", number.to_string());
     shell.env("RAFTMAP_PARTS", count.to_string());
@@ -49,12 +49,12 @@ pub(super) fn map(
                 Err(error) if error.kind() == io::ErrorKind::BrokenPipe => break,
                 Err(error) => return Err(Error::file("read", &lines.path)(error)),
             };
-            control.moves(copied);
+            control.add_progress(copied);
         }
         Ok(())
     };
-    run(shell, control, feed, |stdout| {
-        each_line(stdout, control, |line| {
+    run_with_pipes(shell, control, feed, |stdout| {
+        for_each_line(stdout, control, |line| {
             let (key, rest) = line.split_at(memchr(b'\t', line).unwrap_or(line.len()));
             sorter.add(Pair { key, rest })
         })
@@ -62,7 +62,7 @@ pub(super) fn map(
 }
 
 /// Runs the reduce command over the merged lines, and writes what it prints to `path`.
-pub(super) fn reduce(
+pub(super) fn run_reduce_command(
     command: &str,
     mut merge: Merge<'_>,
     path: &Path,
@@ -78,14 +78,14 @@ pub(super) fn reduce(
                 lines.extend_from_slice(bytes);
             }
             // The command need not read all of its input.
-            if repeat(&mut stdin, &mut lines, times).is_err() {
+            if write_repeated(&mut stdin, &mut lines, times).is_err() {
                 return Ok(());
             }
         }
         let _broken = stdin.flush();
         Ok(())
     };
-    run(shell(command, dir), control, feed, |stdout| {
+    run_with_pipes(shell_command(command, dir), control, feed, |stdout| {
         let file = File::create(path).map_err(Error::file("write", path))?;
         let mut stdout = BufReader::with_capacity(BUFFER_BYTES, stdout);
         io::copy(&mut stdout, &mut ProgressWriter(&file, control)).map_err(Error::file("write", path))?;
@@ -94,7 +94,7 @@ pub(super) fn reduce(
 }
 
 /// Writes `line` `times` times, in batches.
-fn repeat(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
+fn write_repeated(out: &mut impl Write, line: &mut Vec<u8>, mut times: u64) -> io::Result<()> {
     let length = line.len();
     let at_once = times.min((BUFFER_BYTES / length) as u64).max(1);
     for _ in 1..at_once {
@@ -114,7 +114,7 @@ struct ProgressWriter<'a, W>(W, &'a AttemptControl);
 impl<W: Write> Write for ProgressWriter<'_, W> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let written = self.0.write(bytes)?;
-        self.1.moves(written as u64);
+        self.1.add_progress(written as u64);
         Ok(written)
     }
 
@@ -150,7 +150,7 @@ impl Write for Stdin<'_> {
     }
 }
 
-fn shell(command: &str, dir: &Path) -> Command {
+fn shell_command(command: &str, dir: &Path) -> Command {
     let mut shell = Command::new("sh");
     // A separate process group, so that the command can be killed together with its children.
     shell.arg("-c").arg(command).current_dir(dir).process_group(0);
@@ -160,7 +160,7 @@ fn shell(command: &str, dir: &Path) -> Command {
 
 /// Runs a command to completion, while `feed` writes its input and `read` consumes its output. Processes that it leaves behind
 /// keep running, and are waited for only while they hold its standard output.
-fn run(
+fn run_with_pipes(
     mut shell: Command,
     control: &AttemptControl,
     feed: impl FnOnce(Stdin<'_>) -> Result<(), Error> + Send,
@@ -168,7 +168,7 @@ fn run(
 ) -> Result<(), AttemptFailure> {
     let (ended, end) = io::pipe().map_err(Error::file("run", Path::new("sh")))?;
     let mut child = shell.spawn().map_err(Error::file("run", Path::new("sh")))?;
-    control.begun(&child);
+    control.register_child(&child);
     let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
     let (Some(stdin), Some(stdout), Some(stderr)) = (stdin, stdout, stderr) else {
         return Err(AttemptFailure::Program("it has no pipes".into()));
@@ -179,9 +179,9 @@ fn run(
         let stderr_output = scope.spawn(|| stderr_tail(stderr, &ended));
         let read = read(stdout);
         if read.is_err() {
-            control.kill();
+            control.kill_process_group_if_any();
         }
-        let status = control.wait(&mut child).map_err(Error::file("wait for", Path::new("sh")));
+        let status = control.wait_for_child(&mut child).map_err(Error::file("wait for", Path::new("sh")));
         drop(end);
         let fed = fed.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         let stderr_output = stderr_output.join().unwrap_or_default();
@@ -190,12 +190,12 @@ fn run(
         read?;
         match status? {
             status if status.success() => Ok(()),
-            status => Err(AttemptFailure::Program(format!("{stderr_output}{}", end_of(status)))),
+            status => Err(AttemptFailure::Program(format!("{stderr_output}{}", format_exit_status(status)))),
         }
     })
 }
 
-fn end_of(status: ExitStatus) -> String {
+fn format_exit_status(status: ExitStatus) -> String {
     format!("({status})")
 }
 
@@ -223,7 +223,7 @@ fn stderr_tail(mut stderr: ChildStderr, ended: &PipeReader) -> String {
 }
 
 /// Calls `take` for each line, without its newline.
-fn each_line(
+fn for_each_line(
     stdout: ChildStdout,
     control: &AttemptControl,
     mut take: impl FnMut(&[u8]) -> Result<(), AttemptFailure>,
@@ -254,7 +254,7 @@ fn each_line(
             )));
         }
         stdout.consume(length);
-        control.moves(length as u64);
+        control.add_progress(length as u64);
     }
 }
 
@@ -263,16 +263,16 @@ mod tests {
     use super::*;
 
     /// Reduces nothing in `dir` with this command.
-    fn reduce_nothing(command: &str, dir: &Path, control: &AttemptControl) -> Result<(), AttemptFailure> {
+    fn reduce_empty_input(command: &str, dir: &Path, control: &AttemptControl) -> Result<(), AttemptFailure> {
         let merge = Merge::new(control, [], 2, |_| unreachable!()).unwrap();
-        reduce(command, merge, &dir.join("result"), dir, control)
+        run_reduce_command(command, merge, &dir.join("result"), dir, control)
     }
 
     #[test]
     fn output_of_a_reduce_command_counts_as_progress() {
         let (dir, control) = (tempfile::tempdir().unwrap(), AttemptControl::default());
-        reduce_nothing("echo 1 2 3 4 5", dir.path(), &control).unwrap();
-        assert!(control.moved() >= 10, "{}", control.moved());
+        reduce_empty_input("echo 1 2 3 4 5", dir.path(), &control).unwrap();
+        assert!(control.progress() >= 10, "{}", control.progress());
     }
 
     #[test]
@@ -288,8 +288,10 @@ mod tests {
             );
             Ok(())
         };
-        run(shell(&command, dir.path()), &control, feed, |stdout| each_line(stdout, &control, |_| Ok(())))
-            .unwrap();
+        run_with_pipes(shell_command(&command, dir.path()), &control, feed, |stdout| {
+            for_each_line(stdout, &control, |_| Ok(()))
+        })
+        .unwrap();
         std::fs::write(dir.path().join("go"), "").unwrap();
         assert!(!dir.path().join("alone").exists());
     }
@@ -300,7 +302,7 @@ mod tests {
         let daemon =
             "i=0; until [ -e go ] || [ $i = 600 ]; do sleep 0.1; i=$((i+1)); done; [ -e go ] || touch alone";
         let command = format!("{{ {daemon}; }} > /dev/null & echo its last words >&2; exit 3");
-        let Err(AttemptFailure::Program(stderr_output)) = reduce_nothing(&command, dir.path(), &control)
+        let Err(AttemptFailure::Program(stderr_output)) = reduce_empty_input(&command, dir.path(), &control)
         else {
             panic!("the command must fail")
         };

@@ -20,41 +20,41 @@ impl AttemptControl {
     /// Stops the attempt: a command immediately, a Rust program when it returns.
     pub(super) fn stop(&self) {
         self.stopped.store(true, Ordering::Relaxed);
-        self.kill();
+        self.kill_process_group_if_any();
     }
 
     pub(super) fn is_stopped(&self) -> bool {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    pub(super) fn moved(&self) -> u64 {
+    pub(super) fn progress(&self) -> u64 {
         self.progress.load(Ordering::Relaxed)
     }
 
-    pub(super) fn moves(&self, some: u64) {
+    pub(super) fn add_progress(&self, some: u64) {
         self.progress.fetch_add(some, Ordering::Relaxed);
     }
 
     /// Registers the attempt's command, which runs in its own process group.
-    pub(super) fn begun(&self, child: &Child) {
+    pub(super) fn register_child(&self, child: &Child) {
         let mut group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         *group = Some(Pid::from_child(child));
         drop(group);
         // `stop` may have been called just before the group was registered.
         if self.is_stopped() {
-            self.kill();
+            self.kill_process_group_if_any();
         }
     }
 
     /// Kills the command and its children.
-    pub(super) fn kill(&self) {
+    pub(super) fn kill_process_group_if_any(&self) {
         let group = self.group.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(group) = *group {
             let _ended = kill_process_group(group, Signal::KILL);
         }
     }
 
-    pub(super) fn wait(&self, child: &mut Child) -> io::Result<ExitStatus> {
+    pub(super) fn wait_for_child(&self, child: &mut Child) -> io::Result<ExitStatus> {
         // Wait without reaping, and clear the group first: once the child is reaped, its pid may be reused.
         let ended = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
         while let Err(rustix::io::Errno::INTR) = waitid(WaitId::Pid(Pid::from_child(child)), ended) {}

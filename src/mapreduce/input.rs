@@ -46,16 +46,16 @@ impl std::fmt::Display for InputSplit {
 
 impl InputFile {
     /// The number of parts. An empty file has one.
-    pub(super) fn parts(&self, split: u64) -> u64 {
+    pub(super) fn split_count(&self, split: u64) -> u64 {
         let Self(_, size, is_whole) = self;
         if *is_whole { 1 } else { size.div_ceil(split.max(1)).max(1) }
     }
 }
 
 /// All parts of all files, in order: one for each map task.
-pub(super) fn parts(files: &[InputFile], split: u64) -> impl Iterator<Item = InputSplit> {
+pub(super) fn all_splits(files: &[InputFile], split: u64) -> impl Iterator<Item = InputSplit> {
     files.iter().flat_map(move |file @ InputFile(name, size, _)| {
-        let count = file.parts(split);
+        let count = file.split_count(split);
         (1..=count).map(move |part| InputSplit {
             name: name.clone(),
             size: *size,
@@ -67,7 +67,7 @@ pub(super) fn parts(files: &[InputFile], split: u64) -> impl Iterator<Item = Inp
 }
 
 /// Checks that each input file is readable, and records its size and whether it stays whole.
-pub(super) fn look(dir: &Path, names: &[String], split: u64) -> Result<Vec<InputFile>, Error> {
+pub(super) fn inspect_input_files(dir: &Path, names: &[String], split: u64) -> Result<Vec<InputFile>, Error> {
     let input = |name: &String| {
         let path = dir.join(name);
         let refuse = |error| Error::Refused(format!("cannot read {}: {error}", path.display()));
@@ -131,32 +131,32 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(content: &str, split: u64, expected: &[&str]) {
+    fn assert_splits(content: &str, split: u64, expected: &[&str]) {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), content).unwrap();
-        let files = look(dir.path(), &["file".into()], split).unwrap();
+        let files = inspect_input_files(dir.path(), &["file".into()], split).unwrap();
         let read = |part: InputSplit| {
             let lines = part.open(dir.path()).unwrap()?;
             Some(io::read_to_string(lines.file).unwrap())
         };
-        assert_eq!(parts(&files, split).filter_map(read).collect::<Vec<_>>(), expected, "{split}");
+        assert_eq!(all_splits(&files, split).filter_map(read).collect::<Vec<_>>(), expected, "{split}");
     }
 
     #[test]
     fn input_files_are_split_at_line_ends() {
-        check("a\nbb\nccc\n", 100, &["a\nbb\nccc\n"]);
-        check("a\nbb\nccc\n", 2, &["a\n", "bb\n", "ccc\n"]);
-        check("a\nbb\nccc\n", 3, &["a\nbb\n", "ccc\n"]);
-        check("a\nbb\nccc", 4, &["a\nbb\n", "ccc"]);
-        check("one line that goes on", 4, &["one line that goes on"]);
-        check("\n\n\n", 1, &["\n", "\n", "\n"]);
-        check("", 4, &[""]);
+        assert_splits("a\nbb\nccc\n", 100, &["a\nbb\nccc\n"]);
+        assert_splits("a\nbb\nccc\n", 2, &["a\n", "bb\n", "ccc\n"]);
+        assert_splits("a\nbb\nccc\n", 3, &["a\nbb\n", "ccc\n"]);
+        assert_splits("a\nbb\nccc", 4, &["a\nbb\n", "ccc"]);
+        assert_splits("one line that goes on", 4, &["one line that goes on"]);
+        assert_splits("\n\n\n", 1, &["\n", "\n", "\n"]);
+        assert_splits("", 4, &[""]);
     }
 
     #[test]
     fn a_binary_input_file_is_not_split() {
         for content in ["a\0\n\0b\0\n\0", "\x1f\x08\0\nmore\nof it"] {
-            check(content, 2, &[content]);
+            assert_splits(content, 2, &[content]);
         }
     }
 
@@ -172,11 +172,11 @@ mod tests {
     fn an_input_file_whose_size_changed_since_the_job_began_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), "one").unwrap();
-        let files = look(dir.path(), &["file".into()], 9).unwrap();
+        let files = inspect_input_files(dir.path(), &["file".into()], 9).unwrap();
         std::fs::write(dir.path().join("file"), "one more").unwrap();
-        let error = parts(&files, 9).next().unwrap().open(dir.path()).err().unwrap().to_string();
+        let error = all_splits(&files, 9).next().unwrap().open(dir.path()).err().unwrap().to_string();
         assert!(error.contains("had 3 bytes, and has 8"), "{error}");
-        assert!(look(dir.path(), &["nothing".into()], 9).is_err());
-        assert!(look(dir.path(), &[".".into()], 9).is_err());
+        assert!(inspect_input_files(dir.path(), &["nothing".into()], 9).is_err());
+        assert!(inspect_input_files(dir.path(), &[".".into()], 9).is_err());
     }
 }

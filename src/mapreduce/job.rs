@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use super::error::Error;
-use super::input::look;
-use super::layout::in_the_way;
+use super::input::inspect_input_files;
+use super::layout::foreign_entry_in_output;
 use super::program::Program;
 use super::record::{JobParameters, JobRecord};
 use super::sorter::REDUCERS_MAX;
@@ -58,32 +58,32 @@ impl Job {
     /// # Errors
     /// The first problem found.
     pub fn check(&self) -> Result<(), Error> {
-        let parameters = self.words(&Program::commands("", ""))?;
-        look(Path::new(&parameters.dir), &self.names()?, self.split)?;
-        self.check_out(Path::new(&parameters.out))
+        let parameters = self.to_parameters(&Program::commands("", ""))?;
+        inspect_input_files(Path::new(&parameters.dir), &self.input_names()?, self.split)?;
+        self.check_output_folder(Path::new(&parameters.out))
     }
 
-    pub(super) fn check_out(&self, out: &Path) -> Result<(), Error> {
-        let Some(other) = in_the_way(out, &self.name)? else { return Ok(()) };
+    pub(super) fn check_output_folder(&self, out: &Path) -> Result<(), Error> {
+        let Some(other) = foreign_entry_in_output(out, &self.name)? else { return Ok(()) };
         Err(Error::Refused(format!(
             "{} exists and has `{other}` in it: name a new folder, or empty this one",
             self.out.display()
         )))
     }
 
-    pub(super) fn names(&self) -> Result<Vec<String>, Error> {
-        self.inputs().map(text).collect()
+    pub(super) fn input_names(&self) -> Result<Vec<String>, Error> {
+        self.inputs().map(path_as_utf8).collect()
     }
 
     /// The input files, excluding the output folder, which `--out results *` also matches from the second run on.
     fn inputs(&self) -> impl Iterator<Item = &Path> {
-        let (name, out) = (self.out.file_name(), folder(&self.out));
-        let is_out = move |file: &Path| file.file_name() == name && folder(file) == out;
+        let (name, out) = (self.out.file_name(), canonical_or_same(&self.out));
+        let is_out = move |file: &Path| file.file_name() == name && canonical_or_same(file) == out;
         self.files.iter().map(PathBuf::as_path).filter(move |file| !is_out(file))
     }
 
     /// Whether the total size of the input files has changed since the job was created.
-    pub(super) fn has_changed(&self, record: &JobRecord) -> bool {
+    pub(super) fn has_input_size_changed(&self, record: &JobRecord) -> bool {
         let size = |file: &Path| {
             fs::metadata(Path::new(&record.parameters.dir).join(file)).ok().map(|metadata| metadata.len())
         };
@@ -91,7 +91,7 @@ impl Job {
         bytes.is_some_and(|bytes| bytes != record.bytes)
     }
 
-    pub(super) fn words(&self, program: &Program) -> Result<JobParameters, Error> {
+    pub(super) fn to_parameters(&self, program: &Program) -> Result<JobParameters, Error> {
         let refuse = |parameters: String| Err(Error::Refused(parameters));
         let odd = |character: char| character == '/' || character.is_control();
         if self.name.is_empty() {
@@ -113,10 +113,10 @@ impl Job {
         if self.patience < TASK_TIMEOUT_MIN {
             return refuse(format!("task timeout {:?} is below {TASK_TIMEOUT_MIN:?}", self.patience));
         }
-        let (map, reduce) = program.words();
+        let (map, reduce) = program.shell_commands();
         let dir = std::env::current_dir().map_err(Error::file("use", Path::new(".")))?;
         let mut names = blake3::Hasher::new();
-        let files = self.names()?;
+        let files = self.input_names()?;
         if files.is_empty() {
             return refuse("there are no files to map: name at least one".into());
         }
@@ -128,8 +128,8 @@ impl Job {
             reduce,
             reducers: self.reducers,
             // Normalised as far as that is possible without accessing the file system.
-            out: text(&dir.join(&self.out).components().collect::<PathBuf>())?,
-            dir: text(&dir)?,
+            out: path_as_utf8(&dir.join(&self.out).components().collect::<PathBuf>())?,
+            dir: path_as_utf8(&dir)?,
             split: self.split,
             files: files.len().try_into().unwrap_or(u32::MAX),
             names: names.finalize().to_hex()[..16].into(),
@@ -138,17 +138,17 @@ impl Job {
 }
 
 /// A random number, used as a unique id.
-pub(super) fn fresh() -> u64 {
+pub(super) fn random_id() -> u64 {
     RandomState::new().build_hasher().finish()
 }
 
 /// The canonical path of a folder, or `path` itself if it cannot be resolved.
-pub(super) fn folder(path: &Path) -> PathBuf {
+pub(super) fn canonical_or_same(path: &Path) -> PathBuf {
     fs::canonicalize(path).unwrap_or_else(|_| path.into())
 }
 
 /// Paths are stored in the map as UTF-8.
-fn text(path: &Path) -> Result<String, Error> {
+fn path_as_utf8(path: &Path) -> Result<String, Error> {
     let refuse = || Error::Refused(format!("{} is not UTF-8: give it another name", path.display()));
     path.to_str().map(str::to_owned).ok_or_else(refuse)
 }

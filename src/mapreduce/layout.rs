@@ -35,23 +35,23 @@ pub(super) struct JobPaths {
 }
 
 impl JobPaths {
-    pub(super) fn of(name: &str, job: &JobRecord) -> Self {
+    pub(super) fn for_job(name: &str, job: &JobRecord) -> Self {
         let out = PathBuf::from(&job.parameters.out);
         let work = out.join(FOLDER).join(format!("{}-{name}", job.run));
         Self { name: name.into(), dir: PathBuf::from(&job.parameters.dir), work, out }
     }
 
     /// Instructions for restarting the job from scratch.
-    pub(super) fn anew(&self) -> String {
-        anew(&self.name, &self.out)
+    pub(super) fn restart_instructions(&self) -> String {
+        restart_instructions(&self.name, &self.out)
     }
 
-    pub(super) fn make(&self) -> Result<(), Error> {
+    pub(super) fn create_work_folder(&self) -> Result<(), Error> {
         fs::create_dir_all(&self.work).map_err(Error::file("make", &self.work))
     }
 
     /// Checks that this machine sees the job's files.
-    pub(super) fn check(&self) -> Result<(), Error> {
+    pub(super) fn check_visible(&self) -> Result<(), Error> {
         if self.work.is_dir() && self.dir.is_dir() {
             return Ok(());
         }
@@ -59,30 +59,35 @@ impl JobPaths {
         Err(Error::Refused(format!(
             "{} is not on this machine: workers must see the job's files under the same names. If it was removed: {}",
             missing.display(),
-            self.anew()
+            self.restart_instructions()
         )))
     }
 
     /// The output of task `map` for task `reduce`.
-    fn part(&self, map: u32, reduce: u32) -> PathBuf {
+    fn map_output(&self, map: u32, reduce: u32) -> PathBuf {
         self.work.join(format!("mr-{map}-{reduce}"))
     }
 
-    pub(super) fn result(&self, reduce: u32) -> PathBuf {
+    pub(super) fn result_file(&self, reduce: u32) -> PathBuf {
         self.out.join(format!("mr-out-{reduce}"))
     }
 
-    pub(super) fn part_of(&self, map: u32, reduce: u32, attempt: u64) -> PathBuf {
-        with_attempt(&self.part(map, reduce), attempt)
+    pub(super) fn attempt_map_output(&self, map: u32, reduce: u32, attempt: u64) -> PathBuf {
+        with_attempt(&self.map_output(map, reduce), attempt)
     }
 
-    pub(super) fn result_of(&self, reduce: u32, attempt: u64) -> PathBuf {
+    pub(super) fn attempt_result_file(&self, reduce: u32, attempt: u64) -> PathBuf {
         with_attempt(&self.work.join(format!("mr-out-{reduce}")), attempt)
     }
 
     /// Opens the committed output of a finished map task, under its final or its temporary name.
-    pub(super) fn open_part(&self, map: u32, reduce: u32, attempt: u64) -> Result<(File, PathBuf), Error> {
-        let (last, first) = (self.part(map, reduce), self.part_of(map, reduce, attempt));
+    pub(super) fn open_map_output(
+        &self,
+        map: u32,
+        reduce: u32,
+        attempt: u64,
+    ) -> Result<(File, PathBuf), Error> {
+        let (last, first) = (self.map_output(map, reduce), self.attempt_map_output(map, reduce, attempt));
         let open = |path: &PathBuf| Ok((File::open(path)?, path.clone()));
         // The file may be renamed between two tries, but only once.
         let opened = open(&last).or_else(|_| open(&first)).or_else(|_| open(&last));
@@ -90,22 +95,33 @@ impl JobPaths {
     }
 
     /// Renames the files of a committed attempt to their final names. Idempotent.
-    pub(super) fn settle(&self, task: TaskId, attempt: u64, reducers: u32) -> Result<(), Error> {
+    pub(super) fn rename_committed_files(
+        &self,
+        task: TaskId,
+        attempt: u64,
+        reducers: u32,
+    ) -> Result<(), Error> {
         match task.kind {
             TaskKind::Map => (0..reducers).try_for_each(|reduce| {
-                rename(&self.part_of(task.number, reduce, attempt), &self.part(task.number, reduce))
+                rename_idempotent(
+                    &self.attempt_map_output(task.number, reduce, attempt),
+                    &self.map_output(task.number, reduce),
+                )
             }),
-            TaskKind::Reduce => rename(&self.result_of(task.number, attempt), &self.result(task.number)),
+            TaskKind::Reduce => rename_idempotent(
+                &self.attempt_result_file(task.number, attempt),
+                &self.result_file(task.number),
+            ),
         }
     }
 
     /// Removes whatever files an uncommitted attempt has written.
-    pub(super) fn discard(&self, attempt: u64) {
-        self.sweep(|name| attempt_of(name) == Some(attempt));
+    pub(super) fn remove_attempt_files(&self, attempt: u64) {
+        self.remove_files_if(|name| attempt_in_file_name(name) == Some(attempt));
     }
 
     /// Removes the files in the work folder whose names are `unwanted`.
-    pub(super) fn sweep(&self, unwanted: impl Fn(&str) -> bool) {
+    pub(super) fn remove_files_if(&self, unwanted: impl Fn(&str) -> bool) {
         // A file that cannot be removed only wastes space until the job is done.
         for entry in fs::read_dir(&self.work).into_iter().flatten().flatten() {
             if entry.file_name().to_str().is_some_and(&unwanted) {
@@ -115,7 +131,7 @@ impl JobPaths {
     }
 
     /// Removes everything except the results.
-    pub(super) fn clean(&self) {
+    pub(super) fn remove_work_folder(&self) {
         let _gone = fs::remove_dir_all(&self.work);
         // Succeeds only if the parent is empty: it may hold a node's data or another job.
         if let Some(folder) = self.work.parent() {
@@ -125,7 +141,7 @@ impl JobPaths {
 }
 
 /// Instructions for restarting a job from scratch.
-pub(super) fn anew(name: &str, out: &Path) -> String {
+pub(super) fn restart_instructions(name: &str, out: &Path) -> String {
     let (out, key) = (out.display(), job_key(name));
     format!("to start over, remove {out} and, in a cluster, call `raftmap delete {key}`")
 }
@@ -135,11 +151,11 @@ fn with_attempt(path: &Path, attempt: u64) -> PathBuf {
 }
 
 /// The attempt number in a file name.
-pub(super) fn attempt_of(name: &str) -> Option<u64> {
+pub(super) fn attempt_in_file_name(name: &str) -> Option<u64> {
     name.split('.').nth(1)?.parse().ok()
 }
 
-fn rename(from: &Path, to: &Path) -> Result<(), Error> {
+fn rename_idempotent(from: &Path, to: &Path) -> Result<(), Error> {
     match fs::rename(from, to) {
         // Another worker has already renamed it.
         Err(error) if error.kind() == io::ErrorKind::NotFound && to.exists() => Ok(()),
@@ -152,32 +168,32 @@ pub(super) fn sync_folder(folder: &Path) -> Result<(), Error> {
 }
 
 /// An entry of `out` that prevents the job `name` from using that folder: anything except the job's own leftovers.
-pub(super) fn in_the_way(out: &Path, name: &str) -> Result<Option<String>, Error> {
-    if let Some(entry) = entries(out)?.into_iter().find(|entry| entry != FOLDER) {
+pub(super) fn foreign_entry_in_output(out: &Path, name: &str) -> Result<Option<String>, Error> {
+    if let Some(entry) = entry_names(out)?.into_iter().find(|entry| entry != FOLDER) {
         return Ok(Some(entry));
     }
-    let others = |entry: &String| entry != NODE && job_of(entry) != Some(name);
-    Ok(entries(&out.join(FOLDER))?.into_iter().find(others))
+    let others = |entry: &String| entry != NODE && job_name_in_folder_name(entry) != Some(name);
+    Ok(entry_names(&out.join(FOLDER))?.into_iter().find(others))
 }
 
 /// Removes the folders of processes that lost the race to create this job.
-pub(super) fn clear_others(name: &str, paths: &JobPaths) {
+pub(super) fn remove_stale_work_folders(name: &str, paths: &JobPaths) {
     let folder = paths.out.join(FOLDER);
-    for entry in entries(&folder).unwrap_or_default() {
+    for entry in entry_names(&folder).unwrap_or_default() {
         let path = folder.join(&entry);
-        if job_of(&entry) == Some(name) && path != paths.work {
+        if job_name_in_folder_name(&entry) == Some(name) && path != paths.work {
             let _left = fs::remove_dir_all(path);
         }
     }
 }
 
 /// The job name in the name of a work folder.
-fn job_of(folder: &str) -> Option<&str> {
+fn job_name_in_folder_name(folder: &str) -> Option<&str> {
     folder.split_once('-').map(|(_, name)| name)
 }
 
 /// Names in a folder; none where it does not exist.
-fn entries(folder: &Path) -> Result<Vec<String>, Error> {
+fn entry_names(folder: &Path) -> Result<Vec<String>, Error> {
     let names = fs::read_dir(folder).and_then(|entries| {
         entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
     });
@@ -191,48 +207,48 @@ fn entries(folder: &Path) -> Result<Vec<String>, Error> {
 mod tests {
     use super::*;
 
-    fn place(dir: &Path) -> JobPaths {
+    fn create_test_paths(dir: &Path) -> JobPaths {
         let paths = JobPaths {
             name: "job".into(),
             dir: dir.into(),
             out: dir.join("out"),
             work: dir.join("out").join(FOLDER).join("ab-job"),
         };
-        paths.make().unwrap();
+        paths.create_work_folder().unwrap();
         paths
     }
 
     #[test]
     fn committed_map_output_is_readable_before_its_rename_and_the_rename_is_idempotent() {
         let dir = tempfile::tempdir().unwrap();
-        let paths = place(dir.path());
+        let paths = create_test_paths(dir.path());
         let map = TaskId { kind: TaskKind::Map, number: 3 };
         for reduce in 0..2 {
-            fs::write(paths.part_of(3, reduce, 17), "counts").unwrap();
-            fs::write(paths.part_of(3, reduce, 18), "does not").unwrap();
+            fs::write(paths.attempt_map_output(3, reduce, 17), "counts").unwrap();
+            fs::write(paths.attempt_map_output(3, reduce, 18), "does not").unwrap();
         }
-        let read = |reduce| io::read_to_string(paths.open_part(3, reduce, 17).unwrap().0).unwrap();
+        let read = |reduce| io::read_to_string(paths.open_map_output(3, reduce, 17).unwrap().0).unwrap();
         assert_eq!(read(1), "counts");
-        fs::rename(paths.part_of(3, 0, 17), paths.part(3, 0)).unwrap();
-        paths.settle(map, 17, 2).unwrap();
-        paths.settle(map, 17, 2).unwrap();
-        paths.discard(18);
+        fs::rename(paths.attempt_map_output(3, 0, 17), paths.map_output(3, 0)).unwrap();
+        paths.rename_committed_files(map, 17, 2).unwrap();
+        paths.rename_committed_files(map, 17, 2).unwrap();
+        paths.remove_attempt_files(18);
         assert_eq!((read(0), read(1)), ("counts".into(), "counts".into()));
         assert_eq!(fs::read_dir(&paths.work).unwrap().count(), 2);
-        assert!(paths.open_part(4, 0, 17).is_err());
-        paths.clean();
+        assert!(paths.open_map_output(4, 0, 17).is_err());
+        paths.remove_work_folder();
         assert!(!paths.out.join(FOLDER).exists() && paths.out.exists());
     }
 
     #[test]
     fn an_output_folder_is_usable_only_if_empty_apart_from_the_jobs_own_leftovers() {
         let dir = tempfile::tempdir().unwrap();
-        assert_eq!(in_the_way(&dir.path().join("new"), "job").unwrap(), None);
-        let paths = place(dir.path());
-        assert_eq!(in_the_way(&paths.out, "job").unwrap(), None, "the job's own leftovers");
-        assert_eq!(in_the_way(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
-        fs::write(paths.result(0), "").unwrap();
-        assert_eq!(in_the_way(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
-        assert!(in_the_way(&paths.result(0), "job").is_err(), "it is a file");
+        assert_eq!(foreign_entry_in_output(&dir.path().join("new"), "job").unwrap(), None);
+        let paths = create_test_paths(dir.path());
+        assert_eq!(foreign_entry_in_output(&paths.out, "job").unwrap(), None, "the job's own leftovers");
+        assert_eq!(foreign_entry_in_output(&paths.out, "other").unwrap().as_deref(), Some("ab-job"));
+        fs::write(paths.result_file(0), "").unwrap();
+        assert_eq!(foreign_entry_in_output(&paths.out, "job").unwrap().as_deref(), Some("mr-out-0"));
+        assert!(foreign_entry_in_output(&paths.result_file(0), "job").is_err(), "it is a file");
     }
 }

@@ -16,7 +16,7 @@ use super::sorted::Pair;
 use super::sorter::Sorter;
 
 /// Maps some lines of the file `name`.
-pub(super) fn map(
+pub(super) fn run_map_function(
     program: &dyn MapReduce,
     name: &str,
     mut lines: SplitReader,
@@ -27,7 +27,7 @@ pub(super) fn map(
     lines.file.read_to_end(&mut content).map_err(Error::file("read", &lines.path))?;
     let mut result = Ok(());
     program.map(name, &content, &mut |key, rest| {
-        control.moves(1);
+        control.add_progress(1);
         // The program cannot be interrupted, so after an error its output is discarded.
         if result.is_ok() {
             result = sorter.add(Pair { key, rest });
@@ -37,7 +37,11 @@ pub(super) fn map(
 }
 
 /// Reduces each key in turn, and writes the results to `path`.
-pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> Result<(), AttemptFailure> {
+pub(super) fn run_reduce_function(
+    program: &dyn MapReduce,
+    merge: Merge<'_>,
+    path: &Path,
+) -> Result<(), AttemptFailure> {
     let mut file = BufWriter::new(File::create(path).map_err(Error::file("write", path))?);
     let mut pairs = GroupedPairs { merge, next: None, left: 0, error: None };
     pairs.advance();
@@ -45,7 +49,7 @@ pub(super) fn reduce(program: &dyn MapReduce, merge: Merge<'_>, path: &Path) -> 
         if pairs.merge.control.is_stopped() {
             return Err(AttemptFailure::Stopped);
         }
-        let mut values = pairs.of(&key);
+        let mut values = pairs.values_of(&key);
         let value = program.reduce(&key, Values(&mut values));
         // Skip the values that the program did not consume.
         values.for_each(drop);
@@ -83,11 +87,11 @@ impl GroupedPairs<'_> {
         };
     }
 
-    fn of(&mut self, key: &Bytes) -> impl Iterator<Item = Bytes> {
+    fn values_of(&mut self, key: &Bytes) -> impl Iterator<Item = Bytes> {
         let key = key.clone();
         std::iter::from_fn(move || {
             let value = self.next.as_ref().filter(|next| next.0 == key)?.1.clone();
-            self.merge.control.moves(1);
+            self.merge.control.add_progress(1);
             self.left -= 1;
             if self.left == 0 {
                 self.advance();
@@ -113,7 +117,7 @@ mod tests {
 
         fn reduce(&self, key: &[u8], values: Values<'_>) -> Vec<u8> {
             assert_eq!((key, values.count()), (&b"a"[..], 1_000), "no other key comes");
-            assert!(self.0.moved() >= 1_000, "values count as progress");
+            assert!(self.0.progress() >= 1_000, "values count as progress");
             self.0.stop();
             Vec::new()
         }
@@ -132,7 +136,8 @@ mod tests {
         let source = || SortedListReader::open(File::open(&path).unwrap(), path.clone(), 0);
         let merge =
             Merge::new(&control, [Box::new(source) as ListOpener<'_>], 2, |_| unreachable!()).unwrap();
-        let reduced = reduce(&SelfStoppingProgram(control.clone()), merge, &dir.path().join("result"));
+        let reduced =
+            run_reduce_function(&SelfStoppingProgram(control.clone()), merge, &dir.path().join("result"));
         assert!(matches!(reduced, Err(AttemptFailure::Stopped)), "{reduced:?}");
     }
 }

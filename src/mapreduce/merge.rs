@@ -42,7 +42,7 @@ impl<'w> Merge<'w> {
         while sources.len() > open_max.max(2) {
             let path = scratch(written.0.len());
             written.0.push(path.clone());
-            Self::open(control, sources.drain(..open_max.max(2)))?.write(&path)?;
+            Self::open(control, sources.drain(..open_max.max(2)))?.write_to_file(&path)?;
             sources.push_back(Box::new(move || {
                 let file = File::open(&path).map_err(Error::file("read", &path))?;
                 SortedListReader::open(file, path, 0)
@@ -62,7 +62,7 @@ impl<'w> Merge<'w> {
 
     /// The next pair and its count in its list. Equal pairs are consecutive. Fails once the attempt is told to stop.
     pub(super) fn next(&mut self) -> Result<Option<(Pair<'_>, u64)>, Error> {
-        self.control.moves(1);
+        self.control.add_progress(1);
         if self.control.is_stopped() {
             return Err(Error::Stopped);
         }
@@ -73,7 +73,7 @@ impl<'w> Merge<'w> {
             PeekMut::pop(top);
         }
         self.seen = true;
-        Ok(self.lists.peek().map(|list| (list.0.pair(), list.0.times())))
+        Ok(self.lists.peek().map(|list| (list.0.pair(), list.0.repeat_count())))
     }
 
     /// Writes everything as one more list.
@@ -85,7 +85,7 @@ impl<'w> Merge<'w> {
         Ok(())
     }
 
-    fn write(self, path: &Path) -> Result<(), Error> {
+    fn write_to_file(self, path: &Path) -> Result<(), Error> {
         let mut writer = SortedListWriter::create(path)?;
         self.append_to(&mut writer)?;
         writer.finish(false)

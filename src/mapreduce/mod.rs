@@ -118,7 +118,7 @@ impl Workers {
         self.stopped.load(Ordering::Relaxed)
     }
 
-    fn room(&self) -> AttemptLimits {
+    fn attempt_limits(&self) -> AttemptLimits {
         // Leave half of the file descriptors to the rest of this process.
         let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX) / 2 / self.count.max(1) as u64;
         let open_files =
@@ -126,7 +126,7 @@ impl Workers {
         AttemptLimits { memory: self.memory, open_files }
     }
 
-    fn tell(&self, progress: impl FnOnce() -> Progress) {
+    fn report_progress(&self, progress: impl FnOnce() -> Progress) {
         if let Some(sender) = &self.progress {
             sender.send_replace(progress());
         }
@@ -146,13 +146,13 @@ pub async fn run(
     workers: &Workers,
 ) -> Result<Progress, Error> {
     let (store, program) = (RetryingClient::new(clerk), program.into());
-    let record = submit::begin(&store, job, &program).await?;
-    let (before, paths) = (record.is_done(), JobPaths::of(&job.name, &record));
+    let record = submit::create_or_resume(&store, job, &program).await?;
+    let (before, paths) = (record.is_done(), JobPaths::for_job(&job.name, &record));
     if before {
-        check_results(&paths, &record)?;
+        check_results_exist(&paths, &record)?;
     }
-    let changed = before && job.has_changed(&record);
-    Ok(Progress { before, changed, ..work(store, &job.name, record, program, workers).await? })
+    let changed = before && job.has_input_size_changed(&record);
+    Ok(Progress { before, changed, ..work_until_done(store, &job.name, record, program, workers).await? })
 }
 
 /// Works on an existing job until it ends. The program must be the same, and the job's files must have the same paths here.
@@ -166,16 +166,16 @@ pub async fn join(
     workers: &Workers,
 ) -> Result<Progress, Error> {
     let store = RetryingClient::new(clerk);
-    let record = submit::find(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
+    let record = submit::find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
     let (before, program) = (record.is_done(), program.into());
-    if program.words() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
+    if program.shell_commands() != (record.parameters.map.clone(), record.parameters.reduce.clone()) {
         return Err(Error::Refused(format!("the job `{name}` runs another program")));
     }
-    Ok(Progress { before, ..work(store, name, record, program, workers).await? })
+    Ok(Progress { before, ..work_until_done(store, name, record, program, workers).await? })
 }
 
 /// Works on a job until it is done, if it is not yet.
-async fn work(
+async fn work_until_done(
     store: RetryingClient,
     name: &str,
     record: JobRecord,
@@ -194,14 +194,14 @@ async fn work(
     let record = match worked {
         Err(error @ (Error::Map(_) | Error::Stopped)) => return Err(error),
         // The worker that finishes a job deletes its files and keys, which causes errors in workers that are still running.
-        Err(error) => match submit::find(&store, name).await {
+        Err(error) => match submit::find_job(&store, name).await {
             Ok(Some(found)) if found.value.run == run && found.value.is_done() => found.value,
             _ => return Err(error),
         },
         Ok(record) => record,
     };
-    worker::clear_up(&store, name, &record).await;
-    Ok(Progress::of_done(name, &record))
+    worker::clean_up_done_job(&store, name, &record).await;
+    Ok(Progress::for_done_job(name, &record))
 }
 
 /// The map and reduce commands of an existing job.
@@ -209,7 +209,7 @@ async fn work(
 /// # Errors
 /// [`Error::NoJob`]; [`Error::Refused`] if the job runs a Rust program.
 pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
-    let parameters = submit::find(&RetryingClient::new(clerk), name)
+    let parameters = submit::find_job(&RetryingClient::new(clerk), name)
         .await?
         .ok_or_else(|| Error::NoJob(name.into()))?
         .value
@@ -223,11 +223,16 @@ pub async fn commands_of(clerk: &Clerk, name: &str) -> Result<Program, Error> {
 }
 
 /// Fails if a result of a finished job was deleted: running the job again does not recreate it.
-fn check_results(paths: &JobPaths, record: &JobRecord) -> Result<(), Error> {
-    let missing =
-        (0..record.parameters.reducers).map(|reduce| paths.result(reduce)).find(|result| !result.exists());
+fn check_results_exist(paths: &JobPaths, record: &JobRecord) -> Result<(), Error> {
+    let missing = (0..record.parameters.reducers)
+        .map(|reduce| paths.result_file(reduce))
+        .find(|result| !result.exists());
     missing.map_or(Ok(()), |result| {
-        Err(Error::Refused(format!("the job is done, and {} is gone: {}", result.display(), paths.anew())))
+        Err(Error::Refused(format!(
+            "the job is done, and {} is gone: {}",
+            result.display(),
+            paths.restart_instructions()
+        )))
     })
 }
 
@@ -245,9 +250,10 @@ mod tests {
         std::fs::write(dir.path().join("text"), "a\n").unwrap();
         let job = Job::new([dir.path().join("text")], dir.path().join("late"));
         let (program, workers) = (Program::commands("cat", "uniq -c"), Workers::default());
-        let seen = submit::begin(&RetryingClient::new(&node), &job, &program).await.unwrap();
+        let seen = submit::create_or_resume(&RetryingClient::new(&node), &job, &program).await.unwrap();
         run(&node, &job, program.clone(), &workers).await.unwrap();
-        let late = work(RetryingClient::new(&node), "late", seen, program, &workers).await.unwrap();
+        let late =
+            work_until_done(RetryingClient::new(&node), "late", seen, program, &workers).await.unwrap();
         assert_eq!((late.stage, late.reduces.done, late.reduces.under_way), (Stage::Done, 10, 0));
     }
 }

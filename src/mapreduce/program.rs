@@ -40,7 +40,7 @@ impl Program {
     }
 
     /// The map and reduce commands as stored in the job record; `None` for a Rust program.
-    pub(super) fn words(&self) -> (Option<String>, Option<String>) {
+    pub(super) fn shell_commands(&self) -> (Option<String>, Option<String>) {
         match self {
             Self::Commands { map, reduce } => (Some(map.clone()), Some(reduce.clone())),
             Self::Library(_) => (None, None),

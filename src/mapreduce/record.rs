@@ -131,11 +131,11 @@ fn is_zero(number: &u32) -> bool {
 }
 
 impl JobRecord {
-    pub(super) fn patience(&self) -> Duration {
+    pub(super) fn task_timeout(&self) -> Duration {
         Duration::from_millis(self.timeout_ms)
     }
 
-    pub(super) fn count(&self, kind: TaskKind) -> u32 {
+    pub(super) fn task_count(&self, kind: TaskKind) -> u32 {
         match kind {
             TaskKind::Map => self.maps,
             TaskKind::Reduce => self.parameters.reducers,
@@ -149,12 +149,12 @@ impl JobRecord {
 
 impl Task {
     /// The number of failures in `round`.
-    pub(super) fn failures(&self, round: u32) -> u32 {
+    pub(super) fn failures_in_round(&self, round: u32) -> u32 {
         if self.round == round { self.failed } else { 0 }
     }
 
     /// The state after worker `by` claims the task.
-    pub(super) fn taken(&self, by: &str) -> Self {
+    pub(super) fn claimed_by(&self, by: &str) -> Self {
         Self {
             state: TaskState::Running { by: by.into(), beat: 0 },
             assignments: self.assignments.saturating_add(1),
@@ -163,17 +163,23 @@ impl Task {
     }
 
     /// The state after the program failed on worker `by`: waiting again, unless another worker has claimed the task since.
-    pub(super) fn failed(&self, by: &str, round: u32, error_output: String) -> Self {
-        Self { failed: self.failures(round) + 1, round, failed_by: by.into(), error_output, ..self.freed(by) }
+    pub(super) fn after_failure(&self, by: &str, round: u32, error_output: String) -> Self {
+        Self {
+            failed: self.failures_in_round(round) + 1,
+            round,
+            failed_by: by.into(),
+            error_output,
+            ..self.released_by(by)
+        }
     }
 
     /// The state after worker `by` releases the task.
-    pub(super) fn freed(&self, by: &str) -> Self {
-        let state = if self.is_with(by) { TaskState::Waiting } else { self.state.clone() };
+    pub(super) fn released_by(&self, by: &str) -> Self {
+        let state = if self.is_running_on(by) { TaskState::Waiting } else { self.state.clone() };
         Self { state, ..self.clone() }
     }
 
-    pub(super) fn is_with(&self, who: &str) -> bool {
+    pub(super) fn is_running_on(&self, who: &str) -> bool {
         matches!(&self.state, TaskState::Running { by, .. } if by == who)
     }
 
@@ -207,27 +213,27 @@ pub(super) fn job_name(key: &[u8]) -> Option<&str> {
 }
 
 /// The key prefix of the tasks of this job and of earlier jobs with its name.
-pub(super) fn all_runs(name: &str) -> String {
+pub(super) fn all_runs_prefix(name: &str) -> String {
     format!("{TASK_KEY_PREFIX}{name}/")
 }
 
 /// The key prefix of one job's pages and tasks.
-pub(super) fn one_run(name: &str, run: &str) -> String {
+pub(super) fn run_prefix(name: &str, run: &str) -> String {
     format!("{TASK_KEY_PREFIX}{name}/{run}/")
 }
 
 pub(super) fn page_key(name: &str, run: &str, page: u32) -> String {
-    format!("{}input/{page:06}", one_run(name, run))
+    format!("{}input/{page:06}", run_prefix(name, run))
 }
 
 /// The key prefix of the tasks of one kind.
-pub(super) fn tasks_of(name: &str, run: &str, kind: TaskKind) -> String {
-    format!("{}{}/", one_run(name, run), kind.name())
+pub(super) fn tasks_prefix(name: &str, run: &str, kind: TaskKind) -> String {
+    format!("{}{}/", run_prefix(name, run), kind.name())
 }
 
 /// Task numbers are zero-padded, so that keys sort numerically.
 pub(super) fn task_key(name: &str, run: &str, task: TaskId) -> String {
-    format!("{}{:010}", tasks_of(name, run, task.kind), task.number)
+    format!("{}{:010}", tasks_prefix(name, run, task.kind), task.number)
 }
 
 pub(super) fn task_number(key: &[u8]) -> Option<u32> {
@@ -235,7 +241,7 @@ pub(super) fn task_number(key: &[u8]) -> Option<u32> {
 }
 
 /// The files' names and sizes, cut into pages.
-pub(super) fn pages(files: &[InputFile]) -> Vec<InputPage> {
+pub(super) fn split_into_pages(files: &[InputFile]) -> Vec<InputPage> {
     let (mut pages, mut bytes) = (Vec::new(), usize::MAX);
     for file in files {
         let more = file.0.len() + 24;
@@ -256,7 +262,7 @@ mod tests {
     use super::*;
 
     #[track_caller]
-    fn check(task: &Task, json: &str) {
+    fn assert_json(task: &Task, json: &str) {
         assert_eq!(serde_json::to_string(task).unwrap(), json);
         assert_eq!(&serde_json::from_str::<Task>(json).unwrap(), task, "{json}");
     }
@@ -264,14 +270,14 @@ mod tests {
     /// Later releases must read these records.
     #[test]
     fn task_records_match_their_golden_json() {
-        let task = Task::default().taken("here");
-        check(&task, r#"{"state":"running","by":"here","beat":0,"given":1}"#);
-        check(
-            &task.failed("here", 2, "no".into()),
+        let task = Task::default().claimed_by("here");
+        assert_json(&task, r#"{"state":"running","by":"here","beat":0,"given":1}"#);
+        assert_json(
+            &task.after_failure("here", 2, "no".into()),
             r#"{"state":"waiting","given":1,"failed":1,"round":2,"failed_by":"here","said":"no"}"#,
         );
         let state = TaskState::Done { by: "here".into(), attempt: 7 };
-        check(&Task { state, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
+        assert_json(&Task { state, ..task }, r#"{"state":"done","by":"here","attempt":7,"given":1}"#);
         assert_eq!(
             task_key("wc", "ab", TaskId { kind: TaskKind::Reduce, number: 12 }),
             "mapreduce/task/wc/ab/reduce/0000000012"
@@ -310,19 +316,22 @@ mod tests {
 
     #[test]
     fn task_failures_count_only_until_the_job_is_resumed() {
-        let twice =
-            Task::default().taken("a").failed("a", 0, "1".into()).taken("b").failed("b", 0, "2".into());
-        assert_eq!((twice.failures(0), twice.failures(1)), (2, 0));
-        assert_eq!(twice.failed("b", 1, "3".into()).failures(1), 1);
-        let taken_over = twice.taken("c").failed("b", 0, "late".into());
-        assert!(taken_over.is_with("c"), "a late failure leaves the task with its new worker");
+        let twice = Task::default()
+            .claimed_by("a")
+            .after_failure("a", 0, "1".into())
+            .claimed_by("b")
+            .after_failure("b", 0, "2".into());
+        assert_eq!((twice.failures_in_round(0), twice.failures_in_round(1)), (2, 0));
+        assert_eq!(twice.after_failure("b", 1, "3".into()).failures_in_round(1), 1);
+        let taken_over = twice.claimed_by("c").after_failure("b", 0, "late".into());
+        assert!(taken_over.is_running_on("c"), "a late failure leaves the task with its new worker");
     }
 
     #[test]
     fn a_long_list_of_input_files_is_split_into_pages_within_the_size_limit() {
         let files: Vec<_> =
             (0..5_000).map(|number| InputFile(format!("file-{number}"), number, false)).collect();
-        let pages = pages(&files);
+        let pages = split_into_pages(&files);
         assert!(pages.len() > 3);
         assert!(pages.iter().all(|page| serde_json::to_vec(page).unwrap().len() <= PAGE_BYTES));
         assert_eq!(pages.concat(), files);

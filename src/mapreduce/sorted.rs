@@ -48,34 +48,34 @@ impl SortedListWriter {
 
     /// Pairs must be added in sorted order.
     pub(super) fn add(&mut self, pair: Pair<'_>, times: u64) -> Result<(), Error> {
-        if self.times > 0 && self.last() == pair {
+        if self.times > 0 && self.last_pair() == pair {
             self.times += times;
             return Ok(());
         }
-        self.put()?;
+        self.flush_last_pair()?;
         self.last.extend_from_slice(pair.key);
         self.last.extend_from_slice(pair.rest);
         (self.key, self.times) = (pair.key.len(), times);
         Ok(())
     }
 
-    fn last(&self) -> Pair<'_> {
+    fn last_pair(&self) -> Pair<'_> {
         let (key, rest) = self.last.split_at(self.key);
         Pair { key, rest }
     }
 
-    fn put(&mut self) -> Result<(), Error> {
+    fn flush_last_pair(&mut self) -> Result<(), Error> {
         if self.times > 0 {
             for number in [self.times, self.key as u64, (self.last.len() - self.key) as u64] {
-                put_number(&mut self.block, number);
+                put_varint(&mut self.block, number);
             }
             self.block.append(&mut self.last);
             self.times = 0;
         }
-        if self.block.len() >= BLOCK_BYTES { self.put_block() } else { Ok(()) }
+        if self.block.len() >= BLOCK_BYTES { self.write_block() } else { Ok(()) }
     }
 
-    fn put_block(&mut self) -> Result<(), Error> {
+    fn write_block(&mut self) -> Result<(), Error> {
         let (length, crc) = (self.block.len() as u32, crc32fast::hash(&self.block));
         let written = [&length.to_le_bytes(), &crc.to_le_bytes(), &self.block[..]]
             .into_iter()
@@ -86,11 +86,11 @@ impl SortedListWriter {
 
     /// Ends this list and returns where the next one begins.
     pub(super) fn end_list(&mut self) -> Result<u64, Error> {
-        self.put()?;
+        self.flush_last_pair()?;
         if !self.block.is_empty() {
-            self.put_block()?;
+            self.write_block()?;
         }
-        self.put_block()?;
+        self.write_block()?;
         self.file.stream_position().map_err(Error::file("write", &self.path))
     }
 
@@ -103,7 +103,7 @@ impl SortedListWriter {
     }
 }
 
-fn put_number(block: &mut Vec<u8>, mut number: u64) {
+fn put_varint(block: &mut Vec<u8>, mut number: u64) {
     while number > 0x7f {
         block.push(number as u8 | 0x80);
         number >>= 7;
@@ -136,18 +136,18 @@ impl SortedListReader {
         Pair { key: &self.block[key..rest], rest: &self.block[rest..end] }
     }
 
-    pub(super) fn times(&self) -> u64 {
+    pub(super) fn repeat_count(&self) -> u64 {
         self.times
     }
 
     /// Moves to the next pair. Returns `false` at the end of the list.
     pub(super) fn advance(&mut self) -> Result<bool, Error> {
-        if self.next == self.block.len() && !self.get_block()? {
+        if self.next == self.block.len() && !self.read_block()? {
             return Ok(false);
         }
         let damaged = || Error::Damaged(format!("{} has a pair that does not fit", self.path.display()));
         let mut at = self.next;
-        let [times, key, rest] = [(); 3].map(|()| number(&self.block, &mut at));
+        let [times, key, rest] = [(); 3].map(|()| read_varint(&self.block, &mut at));
         let (Some(times), Some(key), Some(rest)) = (times, key, rest) else { return Err(damaged()) };
         let end = |from: usize, length: u64| {
             usize::try_from(length).ok().and_then(|length| from.checked_add(length))
@@ -158,7 +158,7 @@ impl SortedListReader {
         Ok(true)
     }
 
-    fn get_block(&mut self) -> Result<bool, Error> {
+    fn read_block(&mut self) -> Result<bool, Error> {
         let mut header = [0; 8];
         self.file.read_exact(&mut header).map_err(Error::file("read", &self.path))?;
         let [a, b, c, d, crc @ ..] = header;
@@ -177,7 +177,7 @@ impl SortedListReader {
     }
 }
 
-fn number(block: &[u8], at: &mut usize) -> Option<u64> {
+fn read_varint(block: &[u8], at: &mut usize) -> Option<u64> {
     let mut number = 0;
     for shift in (0..64).step_by(7) {
         let byte = *block.get(*at)?;
@@ -212,7 +212,7 @@ mod tests {
         let mut reader = SortedListReader::open(File::open(path).unwrap(), path.into(), at)?;
         while let Some(list) = &mut reader {
             let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
-            found.push((text(list.pair().key), text(list.pair().rest), list.times()));
+            found.push((text(list.pair().key), text(list.pair().rest), list.repeat_count()));
             if !list.advance()? {
                 break;
             }

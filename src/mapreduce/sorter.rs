@@ -75,8 +75,8 @@ impl<'a> Sorter<'a> {
     }
 
     pub(super) fn add(&mut self, pair: Pair<'_>) -> Result<(), AttemptFailure> {
-        let hash = if self.seen.is_some() { hash(pair) } else { 0 };
-        if self.count(pair, hash) {
+        let hash = if self.seen.is_some() { hash_pair(pair) } else { 0 };
+        if self.count_if_duplicate(pair, hash) {
             return Ok(());
         }
         let length = pair.key.len() + pair.rest.len();
@@ -88,12 +88,12 @@ impl<'a> Sorter<'a> {
         if self.is_full(length) {
             self.spill()?;
         }
-        self.keep(pair, hash);
+        self.buffer_pair(pair, hash);
         Ok(())
     }
 
     /// Increments the count of a duplicate pair. Returns `false` if the pair is not in the table.
-    fn count(&mut self, pair: Pair<'_>, hash: u64) -> bool {
+    fn count_if_duplicate(&mut self, pair: Pair<'_>, hash: u64) -> bool {
         let (Some(seen), text) = (&mut self.seen, &self.text) else { return false };
         let same = |kept: &BufferedPair| kept.pair(text) == pair && kept.times < u32::MAX;
         let Some(kept) = seen.find_mut(hash, same) else { return false };
@@ -111,7 +111,7 @@ impl<'a> Sorter<'a> {
         pairs > 0 && (pairs >= room || self.text.len() + more > self.memory / 4)
     }
 
-    fn keep(&mut self, pair: Pair<'_>, of_pair: u64) {
+    fn buffer_pair(&mut self, pair: Pair<'_>, of_pair: u64) {
         let (mut start, length) = ([0; INLINE_PAIR_BYTES], pair.key.len() + pair.rest.len());
         if length <= INLINE_PAIR_BYTES {
             start[..pair.key.len()].copy_from_slice(pair.key);
@@ -126,7 +126,7 @@ impl<'a> Sorter<'a> {
         let text = &self.text;
         match &mut self.seen {
             Some(seen) => {
-                seen.insert_unique(of_pair, kept, |kept| hash(kept.pair(text)));
+                seen.insert_unique(of_pair, kept, |kept| hash_pair(kept.pair(text)));
                 if seen.len() == DEDUPLICATION_SAMPLE_PAIRS && self.repeated < DEDUPLICATION_SAMPLE_PAIRS {
                     self.pairs.extend(seen.drain());
                     self.seen = None;
@@ -168,13 +168,13 @@ impl<'a> Sorter<'a> {
         if !self.spills.is_empty() {
             self.spill()?;
             return (0..self.reducers)
-                .try_for_each(|reducer| self.merge(reducer, open_max, path_of(reducer)));
+                .try_for_each(|reducer| self.merge_spills(reducer, open_max, path_of(reducer)));
         }
         self.sort();
         let mut left = self.pairs.as_slice();
         for reducer in 0..self.reducers {
             // Report progress: each file is fsynced, and there may be many.
-            self.control.moves(1);
+            self.control.add_progress(1);
             let mut writer = SortedListWriter::create(&path_of(reducer))?;
             left = write_list(&mut writer, left, reducer, &self.text)?;
             writer.end_list()?;
@@ -183,11 +183,16 @@ impl<'a> Sorter<'a> {
         Ok(())
     }
 
-    fn merge(&self, reducer: u32, open_max: usize, path: PathBuf) -> Result<(), Error> {
+    fn merge_spills(&self, reducer: u32, open_max: usize, path: PathBuf) -> Result<(), Error> {
         let scratch = |number| (self.spill_path)(self.spills.len() + number);
         let mut writer = SortedListWriter::create(&path)?;
-        Merge::new(self.control, self.spills.iter().map(|spill| spill.list(reducer)), open_max, scratch)?
-            .append_to(&mut writer)?;
+        Merge::new(
+            self.control,
+            self.spills.iter().map(|spill| spill.list_opener(reducer)),
+            open_max,
+            scratch,
+        )?
+        .append_to(&mut writer)?;
         writer.finish(true)
     }
 }
@@ -201,7 +206,7 @@ impl Drop for Sorter<'_> {
 }
 
 impl Spill {
-    fn list(&self, reducer: u32) -> ListOpener<'_> {
+    fn list_opener(&self, reducer: u32) -> ListOpener<'_> {
         Box::new(move || {
             let file = File::open(&self.path).map_err(Error::file("read", &self.path))?;
             SortedListReader::open(
@@ -240,18 +245,18 @@ fn write_list<'p>(
 
 /// The reduce task of a key, as in the labs of MIT 6.5840. All workers must compute the same value.
 fn reducer_of(key: &[u8], reducers: u32) -> u32 {
-    (fnv(FNV_OFFSET_BASIS, key) & 0x7fff_ffff) % reducers
+    (fnv1a(FNV_OFFSET_BASIS, key) & 0x7fff_ffff) % reducers
 }
 
 /// The hash for the deduplication table, which uses the highest and the lowest bits.
-fn hash(pair: Pair<'_>) -> u64 {
-    u64::from(fnv(fnv(FNV_OFFSET_BASIS, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
+fn hash_pair(pair: Pair<'_>) -> u64 {
+    u64::from(fnv1a(fnv1a(FNV_OFFSET_BASIS, pair.key), pair.rest)).wrapping_mul(0x9E37_79B9_7F4A_7C15)
 }
 
 const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
 
 /// FNV-1a.
-fn fnv(start: u32, bytes: &[u8]) -> u32 {
+fn fnv1a(start: u32, bytes: &[u8]) -> u32 {
     bytes.iter().fold(start, |hash, byte| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193))
 }
 
@@ -264,7 +269,7 @@ mod tests {
     /// Sorts `pairs` for three reduce tasks with so much memory, and compares what each gets with a naive
     /// model.
     #[track_caller]
-    fn check(pairs: &[(Vec<u8>, Vec<u8>)], memory: usize, spills: bool) {
+    fn assert_sorts_like_model(pairs: &[(Vec<u8>, Vec<u8>)], memory: usize, spills: bool) {
         let dir = tempfile::tempdir().unwrap();
         let spill = |number: usize| dir.path().join(format!("spill-{number}"));
         let control = AttemptControl::default();
@@ -291,9 +296,9 @@ mod tests {
         assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 3, "no spill is left");
     }
 
-    fn pairs(count: u32, keys: u32) -> Vec<(Vec<u8>, Vec<u8>)> {
+    fn sample_pairs(count: u32, keys: u32) -> Vec<(Vec<u8>, Vec<u8>)> {
         let pair = |number: u32| {
-            let mixed = fnv(FNV_OFFSET_BASIS, &number.to_be_bytes());
+            let mixed = fnv1a(FNV_OFFSET_BASIS, &number.to_be_bytes());
             (format!("key-{}", mixed % keys).into_bytes(), vec![b'v'; (mixed >> 8) as usize % 3])
         };
         (0..count).map(pair).collect()
@@ -301,10 +306,10 @@ mod tests {
 
     #[test]
     fn every_pair_reaches_its_reducer_in_order() {
-        check(&[], 1 << 20, false);
-        check(&pairs(20_000, 50), 1 << 20, false);
-        check(&pairs(20_000, 15_000), 1 << 16, true);
-        check(&pairs(200_000, 1 << 30), 1 << 23, true);
+        assert_sorts_like_model(&[], 1 << 20, false);
+        assert_sorts_like_model(&sample_pairs(20_000, 50), 1 << 20, false);
+        assert_sorts_like_model(&sample_pairs(20_000, 15_000), 1 << 16, true);
+        assert_sorts_like_model(&sample_pairs(200_000, 1 << 30), 1 << 23, true);
     }
 
     /// A key sorts before every longer key that it prefixes, and a line without a tab before a line with an empty value.
@@ -327,8 +332,12 @@ mod tests {
             let (key, rest) = line.split_at(line.find('\t').unwrap_or(line.len()));
             (key.as_bytes().to_vec(), rest.as_bytes().to_vec())
         };
-        check(&lines.iter().map(pair).collect::<Vec<_>>(), 1 << 20, false);
-        check(&[(vec![], vec![]), (vec![b'k'; 100_000], vec![b'v'; 100_000])], 1 << 10, true);
+        assert_sorts_like_model(&lines.iter().map(pair).collect::<Vec<_>>(), 1 << 20, false);
+        assert_sorts_like_model(
+            &[(vec![], vec![]), (vec![b'k'; 100_000], vec![b'v'; 100_000])],
+            1 << 10,
+            true,
+        );
     }
 
     #[test]

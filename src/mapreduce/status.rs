@@ -1,12 +1,13 @@
 //! The status and progress of jobs.
 
 use super::error::Error;
-use super::layout::anew;
+use super::layout::restart_instructions;
 use super::record::{
-    JOB_KEY_PREFIX, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, job_name, task_number, tasks_of,
+    JOB_KEY_PREFIX, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, job_name, task_number,
+    tasks_prefix,
 };
-use super::store::{RetryingClient, parse};
-use super::submit::{check_format, find};
+use super::store::{RetryingClient, parse_json};
+use super::submit::{check_format, find_job};
 use super::tasks::{Tally, TaskTable};
 use crate::{Clerk, Scan};
 
@@ -70,16 +71,16 @@ impl Progress {
 
     /// Instructions, as text, for running the same job again from scratch.
     pub fn anew(&self) -> String {
-        anew(&self.name, self.out.as_ref())
+        restart_instructions(&self.name, self.out.as_ref())
     }
 
     /// The progress of a finished job, whose task keys are deleted.
-    pub(super) fn of_done(name: &str, record: &JobRecord) -> Self {
+    pub(super) fn for_done_job(name: &str, record: &JobRecord) -> Self {
         let JobState::Done { failed, given_again: [maps, reduces] } = record.state else {
             return Self::default();
         };
         let done = |kind, given_again| {
-            let all = record.count(kind);
+            let all = record.task_count(kind);
             Tally { all, done: all, under_way: 0, given_again }
         };
         Self { failed, ..Self::new(name, record, done(TaskKind::Map, maps), done(TaskKind::Reduce, reduces)) }
@@ -94,36 +95,36 @@ pub async fn status(clerk: &Clerk, name: Option<&str>) -> Result<Vec<Progress>, 
     let store = RetryingClient::new(clerk);
     let Some(name) = name else {
         let mut all = Vec::new();
-        for pair in store.scan(Scan::prefix(JOB_KEY_PREFIX)).await? {
+        for pair in store.scan_all(Scan::prefix(JOB_KEY_PREFIX)).await? {
             let Some(name) = job_name(&pair.key) else { continue };
-            let record = parse(name, &pair.value)?;
+            let record = parse_json(name, &pair.value)?;
             check_format(name, &record)?;
             let record: JobRecord =
                 serde_json::from_value(record).map_err(|error| Error::Damaged(error.to_string()))?;
-            all.push(of(&store, name, &record).await?);
+            all.push(read_progress(&store, name, &record).await?);
         }
         return Ok(all);
     };
-    let record = find(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
-    Ok(vec![of(&store, name, &record).await?])
+    let record = find_job(&store, name).await?.ok_or_else(|| Error::NoJob(name.into()))?.value;
+    Ok(vec![read_progress(&store, name, &record).await?])
 }
 
-async fn of(store: &RetryingClient, name: &str, record: &JobRecord) -> Result<Progress, Error> {
+async fn read_progress(store: &RetryingClient, name: &str, record: &JobRecord) -> Result<Progress, Error> {
     if record.is_done() {
-        return Ok(Progress::of_done(name, record));
+        return Ok(Progress::for_done_job(name, record));
     }
     let (mut tallies, mut hands, mut failed) = (Vec::new(), Vec::new(), 0);
     for kind in [TaskKind::Map, TaskKind::Reduce] {
-        let mut tasks = TaskTable::new(record.count(kind));
-        for pair in store.scan(Scan::prefix(tasks_of(name, &record.run, kind))).await? {
+        let mut tasks = TaskTable::new(record.task_count(kind));
+        for pair in store.scan_all(Scan::prefix(tasks_prefix(name, &record.run, kind))).await? {
             let Some(number) = task_number(&pair.key) else { continue };
-            let task: Task = parse(&String::from_utf8_lossy(&pair.key), &pair.value)?;
+            let task: Task = parse_json(&String::from_utf8_lossy(&pair.key), &pair.value)?;
             if let TaskState::Running { by, .. } = &task.state {
                 hands.push(Hand { task: TaskId { kind, number }.to_string(), by: by.clone() });
             }
-            tasks.learn(number, pair.version, task);
+            tasks.record_state(number, pair.version, task);
         }
-        failed += tasks.failures();
+        failed += tasks.failure_count();
         tallies.push(tasks.tally());
     }
     let [maps, reduces] = tallies[..] else { return Err(Error::NoJob(name.into())) };

@@ -39,21 +39,21 @@ impl RetryingClient {
         &self,
         key: &str,
     ) -> Result<Option<VersionedValue<T>>, Error> {
-        let found = again(&self.clerk, || self.clerk.get(key)).await?;
+        let found = retry_idempotent(&self.clerk, || self.clerk.get(key)).await?;
         found
-            .map(|found| Ok(VersionedValue { version: found.version, value: parse(key, &found.value)? }))
+            .map(|found| Ok(VersionedValue { version: found.version, value: parse_json(key, &found.value)? }))
             .transpose()
     }
 
     /// Compare-and-swap: stores `value` if `key` is at `version` (0: absent) and returns the new version, or `None` on a
     /// mismatch. No two calls may have the same key and value.
-    pub(super) async fn swap(
+    pub(super) async fn compare_and_swap(
         &self,
         key: &str,
         version: u64,
         value: &impl Serialize,
     ) -> Result<Option<u64>, Error> {
-        let value = serde_json::to_vec(value).map_err(|error| damaged(key, &error))?;
+        let value = serde_json::to_vec(value).map_err(|error| damage_error(key, &error))?;
         let end = Instant::now() + RETRY_TIMEOUT;
         let mut result = self.clerk.compare_and_put(key, version, &value).await;
         loop {
@@ -65,7 +65,7 @@ impl RetryingClient {
                 }
                 // The outcome is unknown, but reading the key reveals it: no other call writes this value.
                 Err(crate::Error::SessionExpired) => {
-                    let found = again(&self.clerk, || self.clerk.get(key)).await?;
+                    let found = retry_idempotent(&self.clerk, || self.clerk.get(key)).await?;
                     match found {
                         Some(found) if found.value == value => return Ok(Some(found.version)),
                         found if found.as_ref().map_or(0, |found| found.version) != version => {
@@ -74,7 +74,7 @@ impl RetryingClient {
                         _ => self.clerk.compare_and_put(key, version, &value).await,
                     }
                 }
-                Err(error) if passes(&self.clerk, &error) && Instant::now() < end => {
+                Err(error) if is_retryable(&self.clerk, &error) && Instant::now() < end => {
                     tokio::time::sleep(RETRY_PAUSE).await;
                     self.clerk.compare_and_put(key, version, &value).await
                 }
@@ -84,33 +84,33 @@ impl RetryingClient {
     }
 
     /// Deletes the keys with `prefix` that are `unwanted` and whose version is below `before`.
-    pub(super) async fn clear(
+    pub(super) async fn delete_matching(
         &self,
         prefix: &str,
         unwanted: impl Fn(&[u8]) -> bool,
         before: u64,
     ) -> Result<(), Error> {
-        let pairs = self.scan(Scan::prefix(prefix)).await?;
+        let pairs = self.scan_all(Scan::prefix(prefix)).await?;
         let mut deleting = JoinSet::new();
         for pair in pairs.into_iter().filter(|pair| pair.version < before && unwanted(&pair.key)) {
             if deleting.len() == DELETES_IN_FLIGHT_MAX {
-                ended(deleting.join_next().await)?;
+                delete_task_result(deleting.join_next().await)?;
             }
             let clerk = self.clerk.clone();
             // Deletes are idempotent, so retrying is safe.
-            deleting.spawn(async move { again(&clerk, || clerk.delete(&pair.key)).await });
+            deleting.spawn(async move { retry_idempotent(&clerk, || clerk.delete(&pair.key)).await });
         }
         while !deleting.is_empty() {
-            ended(deleting.join_next().await)?;
+            delete_task_result(deleting.join_next().await)?;
         }
         Ok(())
     }
 
     /// All pairs of a scan.
-    pub(super) async fn scan(&self, scan: Scan) -> Result<Vec<Pair>, Error> {
+    pub(super) async fn scan_all(&self, scan: Scan) -> Result<Vec<Pair>, Error> {
         let (mut pairs, mut next) = (Vec::new(), Some(scan));
         while let Some(scan) = next {
-            let mut page = again(&self.clerk, || self.clerk.scan(scan.clone())).await?;
+            let mut page = retry_idempotent(&self.clerk, || self.clerk.scan(scan.clone())).await?;
             next = scan.next(&page);
             pairs.append(&mut page.pairs);
         }
@@ -118,21 +118,21 @@ impl RetryingClient {
     }
 }
 
-fn ended(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
+fn delete_task_result(deleted: Option<Result<Result<bool, Error>, JoinError>>) -> Result<(), Error> {
     // The delete tasks do not panic, and only a runtime shutdown cancels them.
     deleted.and_then(Result::ok).transpose().map(|_| ())
 }
 
-pub(super) fn parse<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(value).map_err(|error| damaged(key, &error))
+pub(super) fn parse_json<T: DeserializeOwned>(key: &str, value: &[u8]) -> Result<T, Error> {
+    serde_json::from_slice(value).map_err(|error| damage_error(key, &error))
 }
 
-fn damaged(key: &str, error: &serde_json::Error) -> Error {
+fn damage_error(key: &str, error: &serde_json::Error) -> Error {
     Error::Damaged(format!("the map's `{key}`: {error}"))
 }
 
 /// Retries an idempotent call: a read or a delete.
-async fn again<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> Result<T, Error>
+async fn retry_idempotent<T, F>(clerk: &Clerk, mut call: impl FnMut() -> F) -> Result<T, Error>
 where
     F: Future<Output = crate::Result<T>>,
 {
@@ -141,7 +141,7 @@ where
         match call().await {
             Ok(value) => return Ok(value),
             Err(error) if error.is_in_doubt() && Instant::now() < end => {}
-            Err(error) if passes(clerk, &error) && Instant::now() < end => {
+            Err(error) if is_retryable(clerk, &error) && Instant::now() < end => {
                 tokio::time::sleep(RETRY_PAUSE).await
             }
             Err(error) => return Err(error.into()),
@@ -150,6 +150,6 @@ where
 }
 
 /// Whether the call was not executed, and a retry may succeed.
-fn passes(clerk: &Clerk, error: &crate::Error) -> bool {
+fn is_retryable(clerk: &Clerk, error: &crate::Error) -> bool {
     error.is_transient() && !(matches!(error, crate::Error::NotConnected { .. }) && clerk.is_refused_by_all())
 }

@@ -4,28 +4,32 @@ use std::fs;
 use std::path::Path;
 
 use super::error::Error;
-use super::input::look;
-use super::job::{Job, folder, fresh};
-use super::layout::{JobPaths, clear_others};
+use super::input::inspect_input_files;
+use super::job::{Job, canonical_or_same, random_id};
+use super::layout::{JobPaths, remove_stale_work_folders};
 use super::program::Program;
 use super::record::{
-    FORMAT, JobParameters, JobRecord, JobState, Task, TaskKind, all_runs, job_key, one_run, page_key, pages,
-    tasks_of,
+    FORMAT, JobParameters, JobRecord, JobState, Task, TaskKind, all_runs_prefix, job_key, page_key,
+    run_prefix, split_into_pages, tasks_prefix,
 };
-use super::store::{RetryingClient, VersionedValue, parse};
+use super::store::{RetryingClient, VersionedValue, parse_json};
 use crate::Scan;
 
 /// Limit on the map tasks of one job.
 const MAPS_MAX: u64 = 1_000_000;
 
 /// Finds or creates the job. A failed job is resumed.
-pub(super) async fn begin(store: &RetryingClient, job: &Job, program: &Program) -> Result<JobRecord, Error> {
-    let (parameters, key) = (job.words(program)?, job_key(&job.name));
+pub(super) async fn create_or_resume(
+    store: &RetryingClient,
+    job: &Job,
+    program: &Program,
+) -> Result<JobRecord, Error> {
+    let (parameters, key) = (job.to_parameters(program)?, job_key(&job.name));
     loop {
-        let found = find(store, &job.name).await?;
+        let found = find_job(store, &job.name).await?;
         let begun = match found {
-            Some(found) => go_on(store, job, &key, &parameters, found).await?,
-            None => make(store, job, &key, &parameters).await?,
+            Some(found) => resume_job(store, job, &key, &parameters, found).await?,
+            None => create_job(store, job, &key, &parameters).await?,
         };
         // `None` means that another process won the race: retry.
         if let Some(record) = begun {
@@ -34,7 +38,7 @@ pub(super) async fn begin(store: &RetryingClient, job: &Job, program: &Program) 
     }
 }
 
-pub(super) async fn find(
+pub(super) async fn find_job(
     store: &RetryingClient,
     name: &str,
 ) -> Result<Option<VersionedValue<JobRecord>>, Error> {
@@ -58,30 +62,30 @@ pub(super) fn check_format(name: &str, record: &serde_json::Value) -> Result<(),
     )))
 }
 
-async fn go_on(
+async fn resume_job(
     store: &RetryingClient,
     job: &Job,
     key: &str,
     parameters: &JobParameters,
     found: VersionedValue<JobRecord>,
 ) -> Result<Option<JobRecord>, Error> {
-    let (paths, version, record) = (JobPaths::of(&job.name, &found.value), found.version, found.value);
+    let (paths, version, record) = (JobPaths::for_job(&job.name, &found.value), found.version, found.value);
     let refuse = |difference: String| {
         Err(Error::Refused(format!(
             "there is a job `{}` with different parameters: {difference}. Use the same parameters to resume it, or name \
              another one; {}",
             job.name,
-            paths.anew()
+            paths.restart_instructions()
         )))
     };
-    if let Some(difference) = difference(&record.parameters, parameters) {
+    if let Some(difference) = first_parameter_difference(&record.parameters, parameters) {
         return refuse(difference);
     }
     if !record.is_done() {
-        paths.check()?;
+        paths.check_visible()?;
     }
-    if let Some((kind, difference)) = other_command(&record.parameters, parameters) {
-        if record.is_done() || !begin_again(store, &job.name, &record, kind).await? {
+    if let Some((kind, difference)) = first_command_difference(&record.parameters, parameters) {
+        if record.is_done() || !reset_tasks(store, &job.name, &record, kind).await? {
             return refuse(format!("{difference}, and some of the work is done"));
         }
         if record.state == JobState::Running {
@@ -90,7 +94,7 @@ async fn go_on(
                 reason: "another process runs this job with a different command".into(),
                 error_output: difference,
             };
-            store.swap(key, version, &JobRecord { state, ..record }).await?;
+            store.compare_and_swap(key, version, &JobRecord { state, ..record }).await?;
             return Ok(None);
         }
     }
@@ -106,12 +110,12 @@ async fn go_on(
             JobRecord { state: JobState::Running, round, timeout_ms, parameters, ..record }
         }
     };
-    Ok(store.swap(key, version, &next).await?.map(|_| next))
+    Ok(store.compare_and_swap(key, version, &next).await?.map(|_| next))
 }
 
 /// Resets every task of `kind` to waiting, so that a worker still running one notices before it can commit. Returns `false` if
 /// one of them is already done.
-async fn begin_again(
+async fn reset_tasks(
     store: &RetryingClient,
     name: &str,
     record: &JobRecord,
@@ -119,9 +123,9 @@ async fn begin_again(
 ) -> Result<bool, Error> {
     loop {
         let mut all = true;
-        for pair in store.scan(Scan::prefix(tasks_of(name, &record.run, kind))).await? {
+        for pair in store.scan_all(Scan::prefix(tasks_prefix(name, &record.run, kind))).await? {
             let key = String::from_utf8_lossy(&pair.key);
-            let task: Task = parse(&key, &pair.value)?;
+            let task: Task = parse_json(&key, &pair.value)?;
             if task.is_done() {
                 return Ok(false);
             }
@@ -130,7 +134,7 @@ async fn begin_again(
                 round: record.round.saturating_add(1),
                 ..Task::default()
             };
-            all &= next == task || store.swap(&key, pair.version, &next).await?.is_some();
+            all &= next == task || store.compare_and_swap(&key, pair.version, &next).await?.is_some();
         }
         if all {
             return Ok(true);
@@ -139,51 +143,53 @@ async fn begin_again(
 }
 
 /// Describes the first difference among the parameters that cannot change once the job exists.
-fn difference(there: &JobParameters, asked: &JobParameters) -> Option<String> {
-    let is_same = there.out == asked.out || folder(Path::new(&there.out)) == folder(Path::new(&asked.out));
-    let out = if is_same { None } else { differs("the folder for results", &there.out, &asked.out) };
-    differs("reducers", &there.reducers, &asked.reducers)
+fn first_parameter_difference(there: &JobParameters, asked: &JobParameters) -> Option<String> {
+    let is_same = there.out == asked.out
+        || canonical_or_same(Path::new(&there.out)) == canonical_or_same(Path::new(&asked.out));
+    let out =
+        if is_same { None } else { describe_difference("the folder for results", &there.out, &asked.out) };
+    describe_difference("reducers", &there.reducers, &asked.reducers)
         .or(out)
-        .or_else(|| differs("the current directory", &there.dir, &asked.dir))
-        .or_else(|| differs("split", &there.split, &asked.split))
-        .or_else(|| differs("the number of files", &there.files, &asked.files))
+        .or_else(|| describe_difference("the current directory", &there.dir, &asked.dir))
+        .or_else(|| describe_difference("split", &there.split, &asked.split))
+        .or_else(|| describe_difference("the number of files", &there.files, &asked.files))
         .or_else(|| {
             (there.names != asked.names).then(|| "the files have other names, or another order".into())
         })
 }
 
 /// The first kind of task whose command differs, and the difference.
-fn other_command(there: &JobParameters, asked: &JobParameters) -> Option<(TaskKind, String)> {
+fn first_command_difference(there: &JobParameters, asked: &JobParameters) -> Option<(TaskKind, String)> {
     let command = |parameters: &Option<String>| parameters.clone().unwrap_or_else(|| "a Rust program".into());
-    let map = differs("map", &command(&there.map), &command(&asked.map));
+    let map = describe_difference("map", &command(&there.map), &command(&asked.map));
     let map = map.map(|difference| (TaskKind::Map, difference));
-    let reduce = || differs("reduce", &command(&there.reduce), &command(&asked.reduce));
+    let reduce = || describe_difference("reduce", &command(&there.reduce), &command(&asked.reduce));
     map.or_else(|| reduce().map(|difference| (TaskKind::Reduce, difference)))
 }
 
-fn differs<T: PartialEq + std::fmt::Debug>(what: &str, there: &T, asked: &T) -> Option<String> {
+fn describe_difference<T: PartialEq + std::fmt::Debug>(what: &str, there: &T, asked: &T) -> Option<String> {
     (there != asked).then(|| format!("{what} is {there:?} there, and not {asked:?}"))
 }
 
-async fn make(
+async fn create_job(
     store: &RetryingClient,
     job: &Job,
     key: &str,
     parameters: &JobParameters,
 ) -> Result<Option<JobRecord>, Error> {
-    let files = look(Path::new(&parameters.dir), &job.names()?, job.split)?;
-    let maps: u64 = files.iter().map(|file| file.parts(job.split)).sum();
+    let files = inspect_input_files(Path::new(&parameters.dir), &job.input_names()?, job.split)?;
+    let maps: u64 = files.iter().map(|file| file.split_count(job.split)).sum();
     if maps > MAPS_MAX {
         return Err(Error::Refused(format!(
             "{maps} map tasks: the limit is {MAPS_MAX}, so choose a larger split"
         )));
     }
-    job.check_out(Path::new(&parameters.out))?;
-    let pages = pages(&files);
+    job.check_output_folder(Path::new(&parameters.out))?;
+    let pages = split_into_pages(&files);
     let record = JobRecord {
         format: FORMAT,
         state: JobState::Running,
-        run: format!("{:016x}", fresh()),
+        run: format!("{:016x}", random_id()),
         round: 0,
         timeout_ms: job.patience.as_millis().try_into().unwrap_or(u64::MAX),
         bytes: files.iter().map(|file| file.1).sum(),
@@ -191,35 +197,35 @@ async fn make(
         pages: pages.len() as u32,
         parameters: parameters.clone(),
     };
-    let paths = JobPaths::of(&job.name, &record);
+    let paths = JobPaths::for_job(&job.name, &record);
     let is_new = !paths.out.exists();
     let made = async {
-        paths.make()?;
+        paths.create_work_folder()?;
         // Check again: another job may have claimed the output folder concurrently.
-        job.check_out(&paths.out)?;
+        job.check_output_folder(&paths.out)?;
         for (number, page) in (0..).zip(&pages) {
-            store.swap(&page_key(&job.name, &record.run, number), 0, page).await?;
+            store.compare_and_swap(&page_key(&job.name, &record.run, number), 0, page).await?;
         }
-        store.swap(key, 0, &record).await
+        store.compare_and_swap(key, 0, &record).await
     };
     let made = made.await;
     match made {
         Ok(Some(version)) => {
             // Remove the folders and pages left by crashed attempts to create this job, and tasks written late by workers of an
             // earlier job with this name.
-            clear_others(&job.name, &paths);
-            let (all, ours) = (all_runs(&job.name), one_run(&job.name, &record.run));
-            store.clear(&all, |key| !key.starts_with(ours.as_bytes()), version).await?;
+            remove_stale_work_folders(&job.name, &paths);
+            let (all, ours) = (all_runs_prefix(&job.name), run_prefix(&job.name, &record.run));
+            store.delete_matching(&all, |key| !key.starts_with(ours.as_bytes()), version).await?;
             Ok(Some(record))
         }
         // The write's outcome is unknown: the job may exist and need its folder.
         Err(Error::Map(error)) => Err(error.into()),
         Ok(None) | Err(_) => {
-            paths.clean();
+            paths.remove_work_folder();
             if is_new {
                 let _used = fs::remove_dir(&paths.out);
             }
-            store.clear(&one_run(&job.name, &record.run), |_| true, u64::MAX).await?;
+            store.delete_matching(&run_prefix(&job.name, &record.run), |_| true, u64::MAX).await?;
             made.map(|_| None)
         }
     }

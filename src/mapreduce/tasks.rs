@@ -56,7 +56,7 @@ impl TaskTable {
     }
 
     /// Records a task's state as read from the map. Returns whether it is newer than the known state.
-    pub(super) fn learn(&mut self, number: u32, version: u64, task: Task) -> bool {
+    pub(super) fn record_state(&mut self, number: u32, version: u64, task: Task) -> bool {
         let number = number as usize;
         let Some(known) = self.known.get_mut(number) else { return false };
         // A response may be stale, and done is final.
@@ -72,13 +72,13 @@ impl TaskTable {
     }
 
     /// Advances the observed time. Call it before each poll of the map.
-    pub(super) fn look(&mut self, now: Duration, timeout: Duration) {
+    pub(super) fn record_poll(&mut self, now: Duration, timeout: Duration) {
         self.observed += now.saturating_sub(self.last_poll).min(timeout / POLLS_PER_TIMEOUT_MIN);
         self.last_poll = now;
     }
 
     /// Makes all running tasks claimable immediately, because their workers are known to be dead.
-    pub(super) fn free_all(&mut self) {
+    pub(super) fn mark_running_as_waiting(&mut self) {
         for known in
             self.known.iter_mut().filter(|known| matches!(known.task.state, TaskState::Running { .. }))
         {
@@ -88,7 +88,7 @@ impl TaskTable {
 
     /// The task to claim next: a waiting task, or else one whose worker has timed out. A task that `failed_here` is left to other
     /// workers for the duration `left`.
-    pub(super) fn next(
+    pub(super) fn next_claimable(
         &self,
         timeout: Duration,
         left: Duration,
@@ -102,10 +102,10 @@ impl TaskTable {
             matches!(known.task.state, TaskState::Running { .. })
                 && self.observed.saturating_sub(known.since) >= timeout
         };
-        self.find(waits).or_else(|| self.find(silent))
+        self.find_unfinished(waits).or_else(|| self.find_unfinished(silent))
     }
 
-    fn find(&self, wanted: impl Fn(&KnownTask) -> bool) -> Option<(u32, &KnownTask)> {
+    fn find_unfinished(&self, wanted: impl Fn(&KnownTask) -> bool) -> Option<(u32, &KnownTask)> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.map(|(number, known)| (number as u32, known)).find(|(_, known)| wanted(known))
     }
@@ -115,7 +115,7 @@ impl TaskTable {
     }
 
     /// The running tasks, whose keys must be polled for changes.
-    pub(super) fn under_way(&self) -> Vec<u32> {
+    pub(super) fn running_tasks(&self) -> Vec<u32> {
         let open = self.known.iter().enumerate().skip(self.first_open);
         open.filter(|(_, known)| matches!(known.task.state, TaskState::Running { .. }))
             .map(|(number, _)| number as u32)
@@ -123,7 +123,7 @@ impl TaskTable {
     }
 
     /// The task number from which to scan for new keys.
-    pub(super) fn end(&self) -> u32 {
+    pub(super) fn first_unseen_number(&self) -> u32 {
         self.end as u32
     }
 
@@ -132,7 +132,7 @@ impl TaskTable {
     }
 
     /// The committed attempt of each task; 0 for a task that is not done.
-    pub(super) fn attempts(&self) -> Vec<u64> {
+    pub(super) fn committed_attempts(&self) -> Vec<u64> {
         let attempt = |known: &KnownTask| match known.task.state {
             TaskState::Done { attempt, .. } => attempt,
             TaskState::Waiting | TaskState::Running { .. } => 0,
@@ -153,7 +153,7 @@ impl TaskTable {
         tally
     }
 
-    pub(super) fn failures(&self) -> u32 {
+    pub(super) fn failure_count(&self) -> u32 {
         self.known.iter().map(|known| known.task.failed).sum()
     }
 }
@@ -169,29 +169,32 @@ mod tests {
     }
 
     /// Polls every second from `from` to `to`, without seeing a change.
-    fn watch(tasks: &mut TaskTable, from: u64, to: u64) {
+    fn poll_every_second(tasks: &mut TaskTable, from: u64, to: u64) {
         for now in from..=to {
-            tasks.look(seconds(now), TASK_TIMEOUT);
+            tasks.record_poll(seconds(now), TASK_TIMEOUT);
         }
     }
 
-    fn next(tasks: &TaskTable) -> Option<u32> {
-        tasks.next(TASK_TIMEOUT, Duration::ZERO, |_| false).map(|(number, _)| number)
+    fn next_task_number(tasks: &TaskTable) -> Option<u32> {
+        tasks.next_claimable(TASK_TIMEOUT, Duration::ZERO, |_| false).map(|(number, _)| number)
     }
 
     #[test]
     fn waiting_tasks_are_claimed_in_order_and_a_done_task_stays_done() {
         let mut tasks = TaskTable::new(3);
-        assert_eq!(next(&tasks), Some(0));
-        let taken = Task::default().taken("a");
-        tasks.learn(0, 5, taken.clone());
-        assert_eq!(next(&tasks), Some(1));
+        assert_eq!(next_task_number(&tasks), Some(0));
+        let taken = Task::default().claimed_by("a");
+        tasks.record_state(0, 5, taken.clone());
+        assert_eq!(next_task_number(&tasks), Some(1));
         let done = Task { state: TaskState::Done { by: "a".into(), attempt: 5 }, ..taken.clone() };
-        tasks.learn(0, 9, done);
-        tasks.learn(0, 12, taken.clone());
-        tasks.learn(2, 7, taken);
-        assert_eq!((tasks.attempts(), tasks.under_way(), tasks.end()), (vec![5, 0, 0], vec![2], 3));
-        assert_eq!(next(&tasks), Some(1));
+        tasks.record_state(0, 9, done);
+        tasks.record_state(0, 12, taken.clone());
+        tasks.record_state(2, 7, taken);
+        assert_eq!(
+            (tasks.committed_attempts(), tasks.running_tasks(), tasks.first_unseen_number()),
+            (vec![5, 0, 0], vec![2], 3)
+        );
+        assert_eq!(next_task_number(&tasks), Some(1));
         assert!(!tasks.all_done());
         assert_eq!(tasks.tally(), Tally { all: 3, done: 1, under_way: 1, given_again: 0 });
     }
@@ -199,42 +202,42 @@ mod tests {
     #[test]
     fn a_worker_keeps_its_task_while_it_sends_heartbeats_and_loses_it_after_the_timeout() {
         let mut tasks = TaskTable::new(1);
-        let taken = Task::default().taken("a");
-        watch(&mut tasks, 0, 3);
-        tasks.learn(0, 5, taken.clone());
-        watch(&mut tasks, 4, 12);
-        assert_eq!(next(&tasks), None);
+        let taken = Task::default().claimed_by("a");
+        poll_every_second(&mut tasks, 0, 3);
+        tasks.record_state(0, 5, taken.clone());
+        poll_every_second(&mut tasks, 4, 12);
+        assert_eq!(next_task_number(&tasks), None);
         let asked = Task { state: TaskState::Running { by: "a".into(), beat: 1 }, ..taken };
-        tasks.learn(0, 6, asked);
-        watch(&mut tasks, 13, 21);
-        assert_eq!(next(&tasks), None);
-        watch(&mut tasks, 22, 22);
-        assert_eq!(next(&tasks), Some(0));
+        tasks.record_state(0, 6, asked);
+        poll_every_second(&mut tasks, 13, 21);
+        assert_eq!(next_task_number(&tasks), None);
+        poll_every_second(&mut tasks, 22, 22);
+        assert_eq!(next_task_number(&tasks), Some(0));
     }
 
     /// The map was unreachable, or this process was paused, so heartbeats could not be sent or seen.
     #[test]
     fn time_without_polls_does_not_count_toward_another_workers_task_timeout() {
         let mut tasks = TaskTable::new(1);
-        watch(&mut tasks, 0, 1);
-        tasks.learn(0, 5, Task::default().taken("a"));
-        watch(&mut tasks, 100, 107);
-        assert_eq!(next(&tasks), None);
-        watch(&mut tasks, 108, 108);
-        assert_eq!(next(&tasks), Some(0));
+        poll_every_second(&mut tasks, 0, 1);
+        tasks.record_state(0, 5, Task::default().claimed_by("a"));
+        poll_every_second(&mut tasks, 100, 107);
+        assert_eq!(next_task_number(&tasks), None);
+        poll_every_second(&mut tasks, 108, 108);
+        assert_eq!(next_task_number(&tasks), Some(0));
     }
 
     /// On a machine so busy that every poll is slow, a dead worker is still detected.
     #[test]
     fn a_dead_workers_task_times_out_even_if_polls_are_slow() {
         let mut tasks = TaskTable::new(1);
-        tasks.learn(0, 5, Task::default().taken("a"));
+        tasks.record_state(0, 5, Task::default().claimed_by("a"));
         for now in [8, 16, 24] {
-            tasks.look(seconds(now), TASK_TIMEOUT);
-            assert_eq!(next(&tasks), None);
+            tasks.record_poll(seconds(now), TASK_TIMEOUT);
+            assert_eq!(next_task_number(&tasks), None);
         }
-        tasks.look(seconds(32), TASK_TIMEOUT);
-        assert_eq!(next(&tasks), Some(0));
+        tasks.record_poll(seconds(32), TASK_TIMEOUT);
+        assert_eq!(next_task_number(&tasks), Some(0));
     }
 
     #[test]
@@ -242,23 +245,23 @@ mod tests {
         let mut tasks = TaskTable::new(2);
         let next = |tasks: &TaskTable| {
             let failed_here = |task: &Task| task.failed_by == "a";
-            tasks.next(TASK_TIMEOUT, seconds(5), failed_here).map(|(number, _)| number)
+            tasks.next_claimable(TASK_TIMEOUT, seconds(5), failed_here).map(|(number, _)| number)
         };
-        tasks.learn(0, 5, Task::default().taken("a").failed("a", 0, "no".into()));
+        tasks.record_state(0, 5, Task::default().claimed_by("a").after_failure("a", 0, "no".into()));
         assert_eq!(next(&tasks), Some(1));
-        tasks.learn(1, 6, Task::default().taken("b"));
-        watch(&mut tasks, 0, 4);
+        tasks.record_state(1, 6, Task::default().claimed_by("b"));
+        poll_every_second(&mut tasks, 0, 4);
         assert_eq!(next(&tasks), None);
-        watch(&mut tasks, 5, 5);
+        poll_every_second(&mut tasks, 5, 5);
         assert_eq!(next(&tasks), Some(0));
     }
 
     #[test]
     fn tasks_of_workers_known_to_be_dead_are_claimable_without_a_timeout() {
         let mut tasks = TaskTable::new(1);
-        tasks.learn(0, 5, Task::default().taken("a"));
-        tasks.free_all();
-        let (number, known) = tasks.next(TASK_TIMEOUT, Duration::ZERO, |_| false).unwrap();
+        tasks.record_state(0, 5, Task::default().claimed_by("a"));
+        tasks.mark_running_as_waiting();
+        let (number, known) = tasks.next_claimable(TASK_TIMEOUT, Duration::ZERO, |_| false).unwrap();
         assert_eq!((number, known.version, known.task.assignments), (0, 5, 1));
     }
 }

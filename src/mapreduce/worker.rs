@@ -11,14 +11,14 @@ use tokio::task::JoinSet;
 use super::attempt::{AttemptFailure, AttemptLimits, TaskAttempt};
 use super::control::AttemptControl;
 use super::error::Error;
-use super::input::{InputSplit, parts};
-use super::layout::{JobPaths, attempt_of};
+use super::input::{InputSplit, all_splits};
+use super::layout::{JobPaths, attempt_in_file_name};
 use super::program::Program;
 use super::record::{
-    InputPage, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, one_run, page_key, task_key,
-    task_number, tasks_of,
+    InputPage, JobRecord, JobState, Task, TaskId, TaskKind, TaskState, page_key, run_prefix, task_key,
+    task_number, tasks_prefix,
 };
-use super::store::{RetryingClient, parse};
+use super::store::{RetryingClient, parse_json};
 use super::tasks::TaskTable;
 use super::{Progress, TRIES, Workers, job, submit};
 use crate::Scan;
@@ -86,15 +86,15 @@ impl Worker {
         program: Program,
         workers: Workers,
     ) -> Result<Self, Error> {
-        let paths = JobPaths::of(name, &record);
-        paths.check()?;
+        let paths = JobPaths::for_job(name, &record);
+        paths.check_visible()?;
         let mut files = InputPage::new();
         for page in 0..record.pages {
             let key = page_key(name, &record.run, page);
             let page: Option<super::store::VersionedValue<InputPage>> = store.get(&key).await?;
             files.append(&mut page.ok_or_else(|| Error::Damaged(format!("the map has no `{key}`")))?.value);
         }
-        let parts: Vec<InputSplit> = parts(&files, record.parameters.split).collect();
+        let parts: Vec<InputSplit> = all_splits(&files, record.parameters.split).collect();
         if parts.len() != record.maps as usize {
             return Err(Error::Damaged(format!(
                 "the job `{name}` has {} map tasks and files for {}",
@@ -102,12 +102,12 @@ impl Worker {
                 parts.len()
             )));
         }
-        let number = |kind| TaskTable::new(record.count(kind));
+        let number = |kind| TaskTable::new(record.task_count(kind));
         Ok(Self {
             maps: number(TaskKind::Map),
             reduces: number(TaskKind::Reduce),
-            limits: workers.room(),
-            worker_name: me(),
+            limits: workers.attempt_limits(),
+            worker_name: unique_worker_name(),
             begun: Instant::now(),
             last_poll: Duration::ZERO,
             others_seen_at: None,
@@ -127,15 +127,15 @@ impl Worker {
 
     /// Works until the job is done, and returns its final record.
     pub(super) async fn run(mut self) -> Result<JobRecord, Error> {
-        let end = self.work().await;
-        self.leave(matches!(end, Err(Error::Map(_)))).await;
+        let end = self.claim_and_run_tasks().await;
+        self.stop_attempts_and_release(matches!(end, Err(Error::Map(_)))).await;
         end.map(|()| self.record)
     }
 
-    async fn work(&mut self) -> Result<(), Error> {
-        self.look().await?;
+    async fn claim_and_run_tasks(&mut self) -> Result<(), Error> {
+        self.poll_job_and_tasks().await?;
         if self.workers.alone {
-            self.take_over();
+            self.take_over_from_dead_workers();
         }
         loop {
             match &self.record.state {
@@ -148,21 +148,21 @@ impl Worker {
             if self.workers.is_stopped() {
                 return Err(Error::Stopped);
             }
-            self.take().await?;
+            self.claim_tasks().await?;
             if self.reduces.all_done() {
-                self.finish().await?;
+                self.finish_job().await?;
                 continue;
             }
-            self.workers.tell(|| self.progress());
+            self.workers.report_progress(|| self.progress());
             tokio::select! {
                 Some(Ok((number, result))) = self.threads.join_next(), if !self.threads.is_empty() => {
-                    self.conclude(number, result).await?;
+                    self.record_attempt_result(number, result).await?;
                 }
                 () = tokio::time::sleep(POLL_INTERVAL) => {}
             }
             if self.now() >= self.last_poll + POLL_INTERVAL {
-                self.ask_for_time().await?;
-                self.look().await?;
+                self.send_heartbeats().await?;
+                self.poll_job_and_tasks().await?;
             }
         }
     }
@@ -171,39 +171,40 @@ impl Worker {
         self.begun.elapsed()
     }
 
-    fn tasks(&mut self, kind: TaskKind) -> &mut TaskTable {
+    fn tasks_of_kind(&mut self, kind: TaskKind) -> &mut TaskTable {
         match kind {
             TaskKind::Map => &mut self.maps,
             TaskKind::Reduce => &mut self.reduces,
         }
     }
 
-    fn key(&self, task: TaskId) -> String {
+    fn key_of_task(&self, task: TaskId) -> String {
         task_key(&self.name, &self.record.run, task)
     }
 
     /// Polls the job record and every task that other workers may have changed.
-    async fn look(&mut self) -> Result<(), Error> {
+    async fn poll_job_and_tasks(&mut self) -> Result<(), Error> {
         self.read_job().await?;
         for kind in [TaskKind::Map, TaskKind::Reduce] {
             // No reduce task starts before all map tasks are done.
             if kind == TaskKind::Reduce && !self.maps.all_done() {
                 break;
             }
-            let (now, timeout) = (self.now(), self.record.patience());
-            self.tasks(kind).look(now, timeout);
-            for number in self.tasks(kind).under_way() {
-                self.read(TaskId { kind, number }).await?;
+            let (now, timeout) = (self.now(), self.record.task_timeout());
+            self.tasks_of_kind(kind).record_poll(now, timeout);
+            for number in self.tasks_of_kind(kind).running_tasks() {
+                self.read_task(TaskId { kind, number }).await?;
             }
-            let end = self.tasks(kind).end();
-            let after = end.checked_sub(1).map(|number| Bytes::from(self.key(TaskId { kind, number })));
-            let prefix = tasks_of(&self.name, &self.record.run, kind);
+            let end = self.tasks_of_kind(kind).first_unseen_number();
+            let after =
+                end.checked_sub(1).map(|number| Bytes::from(self.key_of_task(TaskId { kind, number })));
+            let prefix = tasks_prefix(&self.name, &self.record.run, kind);
             let scan = Scan { after, ..Scan::prefix(prefix) };
-            for pair in self.store.scan(scan).await? {
+            for pair in self.store.scan_all(scan).await? {
                 let key = String::from_utf8_lossy(&pair.key);
                 let number =
                     task_number(&pair.key).ok_or_else(|| Error::Damaged(format!("the map's `{key}`")))?;
-                self.learn(TaskId { kind, number }, pair.version, parse(&key, &pair.value)?);
+                self.record_task_state(TaskId { kind, number }, pair.version, parse_json(&key, &pair.value)?);
             }
         }
         self.last_poll = self.now();
@@ -211,7 +212,7 @@ impl Worker {
     }
 
     async fn read_job(&mut self) -> Result<(), Error> {
-        let found = submit::find(&self.store, &self.name).await?;
+        let found = submit::find_job(&self.store, &self.name).await?;
         let record = found.map(|found| found.value).filter(|record| record.run == self.record.run);
         let record = record.ok_or_else(|| Error::NoJob(self.name.clone()))?;
         if record.parameters != self.record.parameters {
@@ -225,80 +226,89 @@ impl Worker {
     }
 
     /// Returns whether the task has a key.
-    async fn read(&mut self, task: TaskId) -> Result<bool, Error> {
-        let read = self.store.get(&self.key(task)).await?;
-        Ok(read.map(|read| self.learn(task, read.version, read.value)).is_some())
+    async fn read_task(&mut self, task: TaskId) -> Result<bool, Error> {
+        let read = self.store.get(&self.key_of_task(task)).await?;
+        Ok(read.map(|read| self.record_task_state(task, read.version, read.value)).is_some())
     }
 
-    fn learn(&mut self, id: TaskId, version: u64, task: Task) {
+    fn record_task_state(&mut self, id: TaskId, version: u64, task: Task) {
         if task.is_done() {
             // The task is committed, so stop any local attempt at it.
             self.local.iter().filter(|local| local.task == id).for_each(|local| local.control.stop());
         }
         let with_other = matches!(&task.state, TaskState::Running { by, .. } | TaskState::Done { by, .. } if !by.starts_with(&self.worker_name));
-        if self.tasks(id.kind).learn(id.number, version, task) && with_other {
+        if self.tasks_of_kind(id.kind).record_state(id.number, version, task) && with_other {
             self.others_seen_at = Some(self.now());
         }
         if self.maps.all_done() && self.attempts.is_empty() {
-            self.attempts = Arc::new(self.maps.attempts());
+            self.attempts = Arc::new(self.maps.committed_attempts());
         }
     }
 
     /// Takes over from earlier workers, all dead: frees their tasks and deletes their uncommitted files.
-    fn take_over(&mut self) {
-        self.maps.free_all();
-        self.reduces.free_all();
-        let counts = [self.maps.attempts(), self.reduces.attempts()].concat();
-        self.paths.sweep(|name| attempt_of(name).is_some_and(|attempt| !counts.contains(&attempt)));
+    fn take_over_from_dead_workers(&mut self) {
+        self.maps.mark_running_as_waiting();
+        self.reduces.mark_running_as_waiting();
+        let counts = [self.maps.committed_attempts(), self.reduces.committed_attempts()].concat();
+        self.paths.remove_files_if(|name| {
+            attempt_in_file_name(name).is_some_and(|attempt| !counts.contains(&attempt))
+        });
     }
 
     /// Claims tasks until every slot is busy.
-    async fn take(&mut self) -> Result<(), Error> {
+    async fn claim_tasks(&mut self) -> Result<(), Error> {
         while self.local.len() < self.workers.count && self.record.state == JobState::Running {
             let kind = if self.maps.all_done() { TaskKind::Reduce } else { TaskKind::Map };
-            let (timeout, left, round, worker_name) =
-                (self.record.patience(), self.left(), self.record.round, self.worker_name.clone());
+            let (timeout, left, round, worker_name) = (
+                self.record.task_timeout(),
+                self.failed_task_delay(),
+                self.record.round,
+                self.worker_name.clone(),
+            );
             let failed_here = |task: &Task| {
-                (1..TRIES).contains(&task.failures(round)) && task.failed_by.starts_with(&worker_name)
+                (1..TRIES).contains(&task.failures_in_round(round))
+                    && task.failed_by.starts_with(&worker_name)
             };
-            let Some((number, known)) = self.tasks(kind).next(timeout, left, failed_here) else {
+            let Some((number, known)) = self.tasks_of_kind(kind).next_claimable(timeout, left, failed_here)
+            else {
                 return Ok(());
             };
             let (id, version, task) = (TaskId { kind, number }, known.version, known.task.clone());
-            if task.failures(self.record.round) >= TRIES {
-                return self.fail(id, task.error_output).await;
+            if task.failures_in_round(self.record.round) >= TRIES {
+                return self.fail_job(id, task.error_output).await;
             }
             self.taken += 1;
             let by = format!("{}/{}", self.worker_name, self.taken);
-            let taken = task.taken(&by);
-            let Some(version) = self.store.swap(&self.key(id), version, &taken).await? else {
+            let taken = task.claimed_by(&by);
+            let Some(version) = self.store.compare_and_swap(&self.key_of_task(id), version, &taken).await?
+            else {
                 // Another worker claimed the task first, or the job is done and the key is deleted.
                 self.read_job().await?;
-                self.read(id).await?;
+                self.read_task(id).await?;
                 continue;
             };
-            self.learn(id, version, taken);
+            self.record_task_state(id, version, taken);
             // If the job just finished and its keys were deleted, the swap has recreated a stray key.
             self.read_job().await?;
             if self.record.state == JobState::Running {
-                self.start(id, version, by);
+                self.start_attempt(id, version, by);
             } else {
-                self.give_back(id, &by).await?;
+                self.release_task(id, &by).await?;
             }
         }
         Ok(())
     }
 
     /// How long a task that failed here is left to other workers: its program may be missing on this machine only.
-    fn left(&self) -> Duration {
+    fn failed_task_delay(&self) -> Duration {
         match self.others_seen_at {
             _ if self.workers.alone => Duration::ZERO,
-            Some(seen) if self.now() < seen + self.record.patience() => Duration::MAX,
+            Some(seen) if self.now() < seen + self.record.task_timeout() => Duration::MAX,
             Some(_) | None => FAILED_TASK_DELAY,
         }
     }
 
-    fn start(&mut self, task: TaskId, number: u64, by: String) {
+    fn start_attempt(&mut self, task: TaskId, number: u64, by: String) {
         let (control, now) = (Arc::new(AttemptControl::default()), self.now());
         let attempt = TaskAttempt {
             task,
@@ -324,7 +334,11 @@ impl Worker {
     }
 
     /// Records the outcome of an attempt in the map.
-    async fn conclude(&mut self, number: u64, result: Result<(), AttemptFailure>) -> Result<(), Error> {
+    async fn record_attempt_result(
+        &mut self,
+        number: u64,
+        result: Result<(), AttemptFailure>,
+    ) -> Result<(), Error> {
         let Some(at) = self.local.iter().position(|local| local.number == number) else { return Ok(()) };
         let local = self.local.swap_remove(at);
         let (id, by, round) = (local.task, local.by.clone(), self.record.round);
@@ -333,37 +347,40 @@ impl Worker {
                 let state = TaskState::Done { by: by.clone(), attempt: number };
                 let done =
                     |task: &Task| Task { state: state.clone(), error_output: String::new(), ..task.clone() };
-                let counts = self.change(id, done).await?;
+                let counts = self.update_task(id, done).await?;
                 let (paths, reducers) = (self.paths.clone(), self.record.parameters.reducers);
-                blocking(move || {
+                run_blocking(move || {
                     if counts {
-                        return paths.settle(id, number, reducers);
+                        return paths.rename_committed_files(id, number, reducers);
                     }
-                    paths.discard(number);
+                    paths.remove_attempt_files(number);
                     Ok(())
                 })
                 .await
             }
-            Err(AttemptFailure::Program(error_output)) => {
-                self.change(id, |task| task.failed(&by, round, error_output.clone())).await.map(|_| ())
-            }
+            Err(AttemptFailure::Program(error_output)) => self
+                .update_task(id, |task| task.after_failure(&by, round, error_output.clone()))
+                .await
+                .map(|_| ()),
             Err(AttemptFailure::Local(error)) => Err(error),
             Err(AttemptFailure::Stopped) => Ok(()),
         };
-        self.give_back(id, &by).await.and(concluded)
+        self.release_task(id, &by).await.and(concluded)
     }
 
     /// Releases a task if `by` still holds it, so that other workers need not wait for the task timeout.
-    async fn give_back(&mut self, id: TaskId, by: &str) -> Result<(), Error> {
+    async fn release_task(&mut self, id: TaskId, by: &str) -> Result<(), Error> {
         loop {
-            let known = self.tasks(id.kind).get(id.number);
-            if !known.task.is_with(by) {
+            let known = self.tasks_of_kind(id.kind).get(id.number);
+            if !known.task.is_running_on(by) {
                 return Ok(());
             }
-            let task = known.task.freed(by);
-            if let Some(version) = self.store.swap(&self.key(id), known.version, &task).await? {
-                self.learn(id, version, task);
-            } else if !self.read(id).await? {
+            let task = known.task.released_by(by);
+            if let Some(version) =
+                self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await?
+            {
+                self.record_task_state(id, version, task);
+            } else if !self.read_task(id).await? {
                 // The job is done, and its keys are gone.
                 return Ok(());
             }
@@ -371,9 +388,9 @@ impl Worker {
     }
 
     /// Updates a task. Returns `false` if the task is already done or the job is no longer running.
-    async fn change(&mut self, id: TaskId, next: impl Fn(&Task) -> Task) -> Result<bool, Error> {
+    async fn update_task(&mut self, id: TaskId, next: impl Fn(&Task) -> Task) -> Result<bool, Error> {
         loop {
-            let known = self.tasks(id.kind).get(id.number);
+            let known = self.tasks_of_kind(id.kind).get(id.number);
             if known.task.is_done() || self.record.state != JobState::Running {
                 return Ok(false);
             }
@@ -381,15 +398,15 @@ impl Worker {
             if task == known.task {
                 return Ok(true);
             }
-            match self.store.swap(&self.key(id), known.version, &task).await? {
+            match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
                 Some(version) => {
-                    self.learn(id, version, task);
+                    self.record_task_state(id, version, task);
                     return Ok(true);
                 }
                 // Another worker has taken over or finished the task, or the job is done and the key is deleted.
                 None => {
                     self.read_job().await?;
-                    if !self.read(id).await? {
+                    if !self.read_task(id).await? {
                         return Ok(false);
                     }
                 }
@@ -398,11 +415,11 @@ impl Worker {
     }
 
     /// Sends a heartbeat for each task whose program has made progress recently.
-    async fn ask_for_time(&mut self) -> Result<(), Error> {
-        let (now, timeout) = (self.now(), self.record.patience());
+    async fn send_heartbeats(&mut self) -> Result<(), Error> {
+        let (now, timeout) = (self.now(), self.record.task_timeout());
         let mut due = Vec::new();
         for local in self.local.iter_mut().filter(|local| now >= local.last_heartbeat + timeout / 3) {
-            let progress = local.control.moved();
+            let progress = local.control.progress();
             if progress != local.progress {
                 (local.progress, local.last_progress) = (progress, now);
             }
@@ -412,17 +429,17 @@ impl Worker {
             }
         }
         for (id, by) in due {
-            let known = self.tasks(id.kind).get(id.number);
+            let known = self.tasks_of_kind(id.kind).get(id.number);
             let TaskState::Running { by: holder, beat } = &known.task.state else { continue };
             if *holder != by {
                 continue;
             }
             let task =
                 Task { state: TaskState::Running { by, beat: beat.wrapping_add(1) }, ..known.task.clone() };
-            match self.store.swap(&self.key(id), known.version, &task).await? {
-                Some(version) => self.learn(id, version, task),
+            match self.store.compare_and_swap(&self.key_of_task(id), known.version, &task).await? {
+                Some(version) => self.record_task_state(id, version, task),
                 None => {
-                    self.read(id).await?;
+                    self.read_task(id).await?;
                 }
             }
         }
@@ -430,42 +447,42 @@ impl Worker {
     }
 
     /// Marks the job as failed, which stops all workers.
-    async fn fail(&mut self, id: TaskId, error_output: String) -> Result<(), Error> {
+    async fn fail_job(&mut self, id: TaskId, error_output: String) -> Result<(), Error> {
         let reason = match (id.kind, self.parts.get(id.number as usize)) {
             (TaskKind::Map, Some(part)) => format!("{id} ({part}) failed {TRIES} times"),
             _ => format!("{id} failed {TRIES} times"),
         };
-        self.end(JobState::Failed { reason, error_output }).await
+        self.set_final_job_state(JobState::Failed { reason, error_output }).await
     }
 
     /// Once all tasks are done, renames the results to their final names and marks the job as done.
-    async fn finish(&mut self) -> Result<(), Error> {
-        let (paths, reduces) = (self.paths.clone(), self.reduces.attempts());
-        blocking(move || {
+    async fn finish_job(&mut self) -> Result<(), Error> {
+        let (paths, reduces) = (self.paths.clone(), self.reduces.committed_attempts());
+        run_blocking(move || {
             for (number, attempt) in (0..).zip(reduces) {
-                paths.settle(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
+                paths.rename_committed_files(TaskId { kind: TaskKind::Reduce, number }, attempt, 0)?;
             }
             super::layout::sync_folder(&paths.out)
         })
         .await?;
-        let failed = self.maps.failures() + self.reduces.failures();
+        let failed = self.maps.failure_count() + self.reduces.failure_count();
         let given_again = [&self.maps, &self.reduces].map(|tasks| tasks.tally().given_again);
-        self.end(JobState::Done { failed, given_again }).await
+        self.set_final_job_state(JobState::Done { failed, given_again }).await
     }
 
-    async fn end(&mut self, state: JobState) -> Result<(), Error> {
-        let Some(found) = submit::find(&self.store, &self.name).await? else {
+    async fn set_final_job_state(&mut self, state: JobState) -> Result<(), Error> {
+        let Some(found) = submit::find_job(&self.store, &self.name).await? else {
             return Err(Error::NoJob(self.name.clone()));
         };
         if found.value.run == self.record.run && found.value.state == JobState::Running {
             let record = JobRecord { state, ..found.value };
-            self.store.swap(&super::record::job_key(&self.name), found.version, &record).await?;
+            self.store.compare_and_swap(&super::record::job_key(&self.name), found.version, &record).await?;
         }
         self.read_job().await
     }
 
     /// Stops the attempts that still run here and, unless the map is `silent`, releases their tasks.
-    async fn leave(&mut self, silent: bool) {
+    async fn stop_attempts_and_release(&mut self, silent: bool) {
         self.local.iter().for_each(|local| local.control.stop());
         let ended = async { while self.threads.join_next().await.is_some() {} };
         let _cut_off = tokio::time::timeout(STOP_GRACE, ended).await;
@@ -473,12 +490,12 @@ impl Worker {
             return;
         }
         for local in std::mem::take(&mut self.local) {
-            let _later = self.give_back(local.task, &local.by).await;
+            let _later = self.release_task(local.task, &local.by).await;
         }
     }
 
     fn progress(&self) -> Progress {
-        let failed = self.maps.failures() + self.reduces.failures();
+        let failed = self.maps.failure_count() + self.reduces.failure_count();
         Progress {
             failed,
             ..Progress::new(&self.name, &self.record, self.maps.tally(), self.reduces.tally())
@@ -488,18 +505,18 @@ impl Worker {
 
 /// Deletes a finished job's intermediate files and task keys. The worker that finished the job may have been killed before it did
 /// so, so every worker that sees the job done does it too.
-pub(super) async fn clear_up(store: &RetryingClient, name: &str, record: &JobRecord) {
-    let paths = JobPaths::of(name, record);
+pub(super) async fn clean_up_done_job(store: &RetryingClient, name: &str, record: &JobRecord) {
+    let paths = JobPaths::for_job(name, record);
     let clean = move || {
-        paths.clean();
+        paths.remove_work_folder();
         Ok(())
     };
-    let _left = blocking(clean).await;
-    let _left = store.clear(&one_run(name, &record.run), |_| true, u64::MAX).await;
+    let _left = run_blocking(clean).await;
+    let _left = store.delete_matching(&run_prefix(name, &record.run), |_| true, u64::MAX).await;
 }
 
 /// Runs file I/O on a blocking thread, to keep the runtime's few threads free.
-async fn blocking<T: Send + 'static>(
+async fn run_blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Error> + Send + 'static,
 ) -> Result<T, Error> {
     let ended = tokio::task::spawn_blocking(work).await;
@@ -507,8 +524,8 @@ async fn blocking<T: Send + 'static>(
 }
 
 /// A unique worker name: host name, process id and a random number.
-fn me() -> String {
+fn unique_worker_name() -> String {
     let machine = std::fs::read_to_string(Path::new("/proc/sys/kernel/hostname")).unwrap_or_default();
     let machine = if machine.is_empty() { "machine" } else { machine.trim() };
-    format!("{machine}-{}-{:04x}", std::process::id(), job::fresh() & 0xffff)
+    format!("{machine}-{}-{:04x}", std::process::id(), job::random_id() & 0xffff)
 }

@@ -93,7 +93,7 @@ mod tests {
             let (theirs, ours) = (open(&writer).wal, open(&receiver).wal);
             let (mut map, configuration) =
                 (StateMachine::new(Limits::default()), at(version, ours.disk_id()));
-            map.skip(Position::new(1, 1));
+            map.skip_entry(Position::new(1, 1));
             let snapshot =
                 jobs::write(&writer, dir, CLUSTER, &map.image(), &configuration, Some(&theirs.guard()))
                     .unwrap();

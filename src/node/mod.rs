@@ -466,7 +466,7 @@ impl Drop for Node {
             return self.stop_at_once();
         }
         // Other handles may have writes in flight, and no other member could tell their outcome.
-        self.clerk.refuse_calls();
+        self.clerk.refuse_new_calls();
         let _ended_already = self.shared.inbox.push(Lane::Own, Input::Leave);
     }
 }

@@ -555,7 +555,7 @@ impl Replica {
             self.watches.refuse_all(self.map.applied().index.0, &self.not_leader(), host);
         }
         self.watches.tick(self.map.applied().index.0);
-        self.read_snapshots.expire(now);
+        self.read_snapshots.release_expired(now);
         self.membership.tick(&mut self.raft, host);
         self.propose_cluster_id();
         self.tend_quota();

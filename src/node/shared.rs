@@ -58,7 +58,7 @@ impl Shared {
     #[cfg(feature = "metrics")]
     pub(crate) fn latencies(&self, timed: super::host::Timed) -> super::monitor::timings::Histogram {
         let is_read = matches!(timed, super::host::Timed::Read);
-        self.timings.of(timed).plus_immediate(if is_read { self.shelf.reads() } else { 0 })
+        self.timings.of(timed).plus_immediate(if is_read { self.shelf.reads_served() } else { 0 })
     }
 
     /// The member that is connected under this id.

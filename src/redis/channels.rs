@@ -13,7 +13,7 @@ use bytes::{Bytes, BytesMut};
 use super::commands::Command;
 use super::draft::Draft;
 use super::glob::Glob;
-use super::reply::{CommandResult, Reply, RespVersion, refusal};
+use super::reply::{CommandResult, Reply, RespVersion, err_reply};
 use super::resp::Parser;
 
 pub(super) const MESSAGES_KEY: &[u8] = b"__raftmap__:published";
@@ -34,62 +34,62 @@ pub(super) enum TopicKind {
 pub(super) struct SubscriberCounts(Mutex<BTreeMap<(TopicKind, Bytes), usize>>);
 
 impl SubscriberCounts {
-    pub(super) fn join(&self, topic: (TopicKind, Bytes)) {
-        *self.counts().entry(topic).or_default() += 1;
+    pub(super) fn add_subscriber(&self, topic: (TopicKind, Bytes)) {
+        *self.lock_counts().entry(topic).or_default() += 1;
     }
 
-    pub(super) fn leave(&self, topic: (TopicKind, Bytes)) {
-        let mut counts = self.counts();
+    pub(super) fn remove_subscriber(&self, topic: (TopicKind, Bytes)) {
+        let mut counts = self.lock_counts();
         if let Some(count @ 2..) = counts.remove(&topic) {
             counts.insert(topic, count - 1);
         }
     }
 
     pub(super) fn is_empty(&self) -> bool {
-        self.counts().is_empty()
+        self.lock_counts().is_empty()
     }
 
     /// The subscribers to `channel`. Each match is charged to the draft beforehand, because nothing can interrupt it.
-    fn of(&self, channel: &Bytes, draft: &mut Draft) -> crate::Result<usize> {
-        let counts = self.counts();
+    fn count_for_channel(&self, channel: &Bytes, draft: &mut Draft) -> crate::Result<usize> {
+        let counts = self.lock_counts();
         let mut sum = counts.get(&(TopicKind::Channel, channel.clone())).copied().unwrap_or(0);
         for ((_, name), count) in counts.range((TopicKind::Pattern, Bytes::new())..) {
             let Ok(glob) = Glob::new(name) else { continue };
-            let rest = channel.strip_prefix(glob.prefix()).unwrap_or_default();
-            draft.charge(1 + rest.len() * (name.len() - glob.prefix().len()))?;
+            let rest = channel.strip_prefix(glob.literal_prefix()).unwrap_or_default();
+            draft.charge_bytes(1 + rest.len() * (name.len() - glob.literal_prefix().len()))?;
             sum += if glob.matches(channel) { *count } else { 0 };
         }
         Ok(sum)
     }
 
-    fn counts(&self) -> MutexGuard<'_, BTreeMap<(TopicKind, Bytes), usize>> {
+    fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<(TopicKind, Bytes), usize>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// Whether the name belongs to the keyspace events of some database.
-pub(super) fn is_reserved(name: &[u8]) -> bool {
+pub(super) fn is_keyspace_channel(name: &[u8]) -> bool {
     name.starts_with(b"__keyspace@") || name.starts_with(b"__keyevent@")
 }
 
 /// Replies with the number of subscribers on this member, as Redis Cluster does.
 pub(super) fn publish(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([channel, payload], _) = command.first()?;
+    let ([channel, payload], _) = command.split_args()?;
     if channel.len() > NAME_BYTES_MAX {
-        return Err(refusal(format!("a channel's name has {NAME_BYTES_MAX} bytes at most")));
+        return Err(err_reply(format!("a channel's name has {NAME_BYTES_MAX} bytes at most")));
     }
-    if is_reserved(channel) {
-        return Err(refusal("only the server publishes on the channels of keyspace events"));
+    if is_keyspace_channel(channel) {
+        return Err(err_reply("only the server publishes on the channels of keyspace events"));
     }
     let mut message = BytesMut::new();
     Reply::Array(vec![Reply::Bulk(channel.clone()), Reply::Bulk(payload.clone())])
-        .write(RespVersion::Two, &mut message);
+        .encode(RespVersion::Two, &mut message);
     draft.publish(message.freeze());
-    Ok(Reply::count(draft.database.subscriber_counts.clone().of(channel, draft)?))
+    Ok(Reply::count(draft.database.subscriber_counts.clone().count_for_channel(channel, draft)?))
 }
 
 /// The channels and payloads in a value of [`MESSAGES_KEY`]. Any client can write that key, so the first malformed message ends them.
-pub(super) fn decode(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
+pub(super) fn decode_messages(value: &[u8]) -> impl Iterator<Item = [Bytes; 2]> {
     let (mut parser, mut input) = (Parser::default(), BytesMut::from(value));
-    std::iter::from_fn(move || parser.next(&mut input, 2 << 20).ok()??.try_into().ok())
+    std::iter::from_fn(move || parser.next_command(&mut input, 2 << 20).ok()??.try_into().ok())
 }

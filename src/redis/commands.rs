@@ -11,8 +11,8 @@ use super::channels::{self, TopicKind};
 use super::draft::Draft;
 use super::handlers::expiry::{self, ExpiryUnit};
 use super::handlers::{command_info, float, server_info, strings};
-use super::reply::{CommandResult, ErrorReply, refusal};
-use super::resp::{WORD_BYTES, number, upper};
+use super::reply::{CommandResult, ErrorReply, err_reply};
+use super::resp::{WORD_BYTES, parse_integer_arg, upper_case_arg};
 
 /// Applies a command to a draft. The command's arity has been checked.
 pub(super) type DraftHandler = fn(&mut Draft, &Command) -> CommandResult;
@@ -87,7 +87,7 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
     ("STRLEN", 1..=1, KeysAt::First, Read(strings::strlen)),
     ("GETRANGE", 3..=3, KeysAt::First, Read(strings::getrange)),
     ("EXISTS", 1..=ANY_NUMBER, KeysAt::All, Read(strings::exists)),
-    ("TYPE", 1..=1, KeysAt::First, Read(strings::kind)),
+    ("TYPE", 1..=1, KeysAt::First, Read(strings::type_of_key)),
     ("SET", 2..=ANY_NUMBER, KeysAt::First, Write(strings::set)),
     ("SETNX", 2..=2, KeysAt::First, Write(strings::msetnx)),
     ("SETEX", 3..=3, KeysAt::First, Write(|draft, command| strings::setex(draft, command, ExpiryUnit::Ex))),
@@ -99,11 +99,11 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
     ("GETEX", 1..=ANY_NUMBER, KeysAt::First, Write(strings::getex)),
     ("APPEND", 2..=2, KeysAt::First, Write(strings::append)),
     ("SETRANGE", 3..=3, KeysAt::First, Write(strings::setrange)),
-    ("INCR", 1..=1, KeysAt::First, Write(strings::add)),
-    ("DECR", 1..=1, KeysAt::First, Write(strings::add)),
-    ("INCRBY", 2..=2, KeysAt::First, Write(strings::add)),
-    ("DECRBY", 2..=2, KeysAt::First, Write(strings::add)),
-    ("INCRBYFLOAT", 2..=2, KeysAt::First, Write(float::add)),
+    ("INCR", 1..=1, KeysAt::First, Write(strings::incrby)),
+    ("DECR", 1..=1, KeysAt::First, Write(strings::incrby)),
+    ("INCRBY", 2..=2, KeysAt::First, Write(strings::incrby)),
+    ("DECRBY", 2..=2, KeysAt::First, Write(strings::incrby)),
+    ("INCRBYFLOAT", 2..=2, KeysAt::First, Write(float::incrbyfloat)),
     ("DEL", 1..=ANY_NUMBER, KeysAt::All, Write(strings::del)),
     ("UNLINK", 1..=ANY_NUMBER, KeysAt::All, Write(strings::del)),
     ("DELEX", 1..=3, KeysAt::First, Write(strings::delex)),
@@ -188,7 +188,7 @@ pub(super) static COMMAND_TABLE: &[CommandSpec] = &[
 ];
 
 /// The row of an upper-case name.
-pub(super) fn row(name: &str) -> Option<&'static CommandSpec> {
+pub(super) fn find_command(name: &str) -> Option<&'static CommandSpec> {
     static BY_NAME: LazyLock<HashMap<&str, &CommandSpec>> =
         LazyLock::new(|| COMMAND_TABLE.iter().map(|row| (row.0, row)).collect());
     BY_NAME.get(name).copied()
@@ -196,7 +196,7 @@ pub(super) fn row(name: &str) -> Option<&'static CommandSpec> {
 
 impl CommandKind {
     /// Whether the command is evaluated on a draft, and so can share a transaction with others.
-    pub(super) fn is_drafted(self) -> bool {
+    pub(super) fn runs_on_draft(self) -> bool {
         matches!(self, Read(_) | Write(_) | Self::Eval)
     }
 
@@ -206,14 +206,15 @@ impl CommandKind {
 }
 
 impl Command {
-    pub(super) fn of(args: Vec<Bytes>) -> Result<Self, ErrorReply> {
+    pub(super) fn parse(args: Vec<Bytes>) -> Result<Self, ErrorReply> {
         let mut args = args.into_iter();
         let arg = args.next().unwrap_or_default();
         // Most clients send upper case, which needs no copy.
-        let known = Some(&arg).filter(|arg| arg.len() <= 16).and_then(|arg| row(str::from_utf8(arg).ok()?));
-        let (name, arity, keys, kind) = known.map_or_else(|| row_of_any_case(&arg), Ok)?;
+        let known =
+            Some(&arg).filter(|arg| arg.len() <= 16).and_then(|arg| find_command(str::from_utf8(arg).ok()?));
+        let (name, arity, keys, kind) = known.map_or_else(|| find_command_ignoring_case(&arg), Ok)?;
         let command = Self { name, args: args.collect(), kind: *kind, keys: *keys };
-        if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.miscounted()) }
+        if arity.contains(&command.args.len()) { Ok(command) } else { Err(command.wrong_arity_error()) }
     }
 
     /// The same command with other arguments.
@@ -222,8 +223,8 @@ impl Command {
     }
 
     /// The first arguments, and the rest.
-    pub(super) fn first<const N: usize>(&self) -> Result<(&[Bytes; N], &[Bytes]), ErrorReply> {
-        self.args.split_first_chunk().ok_or_else(|| self.miscounted())
+    pub(super) fn split_args<const N: usize>(&self) -> Result<(&[Bytes; N], &[Bytes]), ErrorReply> {
+        self.args.split_first_chunk().ok_or_else(|| self.wrong_arity_error())
     }
 
     /// The arguments that are keys.
@@ -236,36 +237,36 @@ impl Command {
             KeysAt::All => args.collect(),
             KeysAt::Pairs => args.step_by(2).collect(),
             KeysAt::Counted => {
-                let ([_, count], rest) = self.first()?;
-                let count = usize::try_from(number(count)?)
-                    .map_err(|_| refusal("Number of keys can't be negative"))?;
-                let too_few = || refusal("Number of keys can't be greater than number of args");
+                let ([_, count], rest) = self.split_args()?;
+                let count = usize::try_from(parse_integer_arg(count)?)
+                    .map_err(|_| err_reply("Number of keys can't be negative"))?;
+                let too_few = || err_reply("Number of keys can't be greater than number of args");
                 rest.get(..count).ok_or_else(too_few)?.to_vec()
             }
         })
     }
 
-    pub(super) fn miscounted(&self) -> ErrorReply {
-        refusal(format!("wrong number of arguments for '{}' command", self.name.to_lowercase()))
+    pub(super) fn wrong_arity_error(&self) -> ErrorReply {
+        err_reply(format!("wrong number of arguments for '{}' command", self.name.to_lowercase()))
     }
 
     /// The command's approximate memory usage in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>() + self.args.iter().map(|arg| WORD_BYTES + arg.len()).sum::<usize>()
     }
 }
 
-fn row_of_any_case(arg: &[u8]) -> Result<&'static CommandSpec, ErrorReply> {
-    let name = upper(arg);
+fn find_command_ignoring_case(arg: &[u8]) -> Result<&'static CommandSpec, ErrorReply> {
+    let name = upper_case_arg(arg);
     // Blocks cross-protocol attacks: a web page can make a browser send commands to loopback after an HTTP request's headers.
     let name = if name == "POST" || name == "HOST:" { "QUIT" } else { &name };
-    row(name).ok_or_else(|| unknown(name))
+    find_command(name).ok_or_else(|| unknown_command_error(name))
 }
 
-fn unknown(name: &str) -> ErrorReply {
+fn unknown_command_error(name: &str) -> ErrorReply {
     let why = match name {
         "FCALL" | "FUNCTION" => "raftmap has no functions, use EVAL",
         _ => "raftmap holds strings",
     };
-    refusal(format!("unknown command '{name}': {why}"))
+    err_reply(format!("unknown command '{name}': {why}"))
 }

@@ -46,8 +46,9 @@ pub(super) async fn serve(
     while session.is_open() {
         input.reserve(READ_BYTES);
         unsent |= !session.output.is_empty();
-        let (is_authenticated, is_subscribed) = (session.is_in(), !session.subscriptions.is_empty());
-        if is_authenticated && !permit.log_in() {
+        let (is_authenticated, is_subscribed) =
+            (session.is_authenticated(), !session.subscriptions.is_empty());
+        if is_authenticated && !permit.count_as_client() {
             session.output.extend_from_slice(b"-ERR max number of clients reached\r\n");
             break;
         }
@@ -57,21 +58,21 @@ pub(super) async fn serve(
         tokio::select! {
             biased;
             () = async move { sleep_until(login_ends).await }, if !is_authenticated => break,
-            sent = poll_fn(|context| send(context, &mut writer, &mut session.output)), if unsent => {
+            sent = poll_fn(|context| poll_write_all(context, &mut writer, &mut session.output)), if unsent => {
                 sent?;
                 unsent = false;
             }
             () = &mut cut_off => break,
             () = async move { sleep(pause).await }, if has_more => {
-                has_more = take(&mut session, &mut parser, &mut input, &mut reader).await?;
+                has_more = execute_input(&mut session, &mut parser, &mut input, &mut reader).await?;
             }
             read = reader.read_buf(&mut input), if !has_more => match read? {
                 0 => break,
-                _ => has_more = take(&mut session, &mut parser, &mut input, &mut reader).await?,
+                _ => has_more = execute_input(&mut session, &mut parser, &mut input, &mut reader).await?,
             },
-            event = session.subscriptions.next(), if is_subscribed => session.announce(event),
+            event = session.subscriptions.next_published(), if is_subscribed => session.push_published(event),
         }
-        if is_authenticated && !session.is_in() {
+        if is_authenticated && !session.is_authenticated() {
             // `RESET` logs the client out, and the login timeout then applies again.
             login_ends = Instant::now() + LOGIN_TIMEOUT;
         }
@@ -90,19 +91,19 @@ pub(super) async fn serve(
 
 /// Executes the commands in `input`, and returns whether more may remain. After a timeout it goes on with the input that has
 /// already arrived, which belongs to the same pipeline.
-async fn take(
+async fn execute_input(
     session: &mut Session,
     parser: &mut Parser,
     input: &mut BytesMut,
     reader: &mut (impl AsyncRead + Unpin),
 ) -> io::Result<bool> {
-    let mut has_more = session.take(parser, input).await;
-    if !session.is_late() {
+    let mut has_more = session.execute_input(parser, input).await;
+    if !session.is_refusing_pipeline() {
         return Ok(has_more);
     }
     // No reply leaves meanwhile, so what arrives is not yet the client's reaction to the timeout.
     let flush_at = Instant::now() + HOLD_REPLIES_MAX;
-    while session.is_open() && session.is_late() {
+    while session.is_open() && session.is_refusing_pipeline() {
         if Instant::now() > flush_at {
             return Ok(true);
         }
@@ -111,13 +112,13 @@ async fn take(
             session.end_pipeline();
             break;
         }
-        has_more = session.take(parser, input).await;
+        has_more = session.execute_input(parser, input).await;
     }
     Ok(has_more)
 }
 
 /// Writes all of `output`. Cancel safe.
-fn send(
+fn poll_write_all(
     context: &mut Context<'_>,
     writer: &mut (impl AsyncWrite + Unpin),
     output: &mut BytesMut,

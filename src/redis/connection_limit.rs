@@ -60,28 +60,28 @@ impl ConnectionLimiter {
     }
 
     /// Takes a slot for a newly accepted connection. Ids must increase.
-    pub(super) fn take(self: &Arc<Self>, id: i64) -> ConnectionPermit {
+    pub(super) fn admit(self: &Arc<Self>, id: i64) -> ConnectionPermit {
         let evicted = Arc::new(Notify::new());
-        self.taken().unauthenticated.insert(id, evicted.clone());
+        self.lock_counts().unauthenticated.insert(id, evicted.clone());
         ConnectionPermit { limiter: self.clone(), id, is_client: false, evicted }
     }
 
     /// Closes the oldest connection that has not logged in.
-    pub(super) fn evict(&self) {
-        let mut taken = self.taken();
+    pub(super) fn evict_oldest_unauthenticated(&self) {
+        let mut taken = self.lock_counts();
         if let Some((_, evicted)) = taken.unauthenticated.pop_first() {
             evicted.notify_one();
-            taken.warn("too many Redis connections have not logged in: the oldest are closed");
+            taken.warn_rate_limited("too many Redis connections have not logged in: the oldest are closed");
         }
     }
 
-    fn taken(&self) -> MutexGuard<'_, ConnectionCounts> {
+    fn lock_counts(&self) -> MutexGuard<'_, ConnectionCounts> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl ConnectionCounts {
-    fn warn(&mut self, what: &str) {
+    fn warn_rate_limited(&mut self, what: &str) {
         if self.warned.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             self.warned = Some(Instant::now());
             tracing::warn!(clients = self.clients, "{what}");
@@ -91,13 +91,13 @@ impl ConnectionCounts {
 
 impl ConnectionPermit {
     /// Counts the connection as an authenticated client. Returns `false` if the client limit is reached.
-    pub(super) fn log_in(&mut self) -> bool {
+    pub(super) fn count_as_client(&mut self) -> bool {
         if self.is_client {
             return true;
         }
-        let mut taken = self.limiter.taken();
+        let mut taken = self.limiter.lock_counts();
         if taken.clients >= self.limiter.clients_max {
-            taken.warn("the limit of Redis clients is reached: new ones are refused");
+            taken.warn_rate_limited("the limit of Redis clients is reached: new ones are refused");
             return false;
         }
         taken.unauthenticated.remove(&self.id);
@@ -109,7 +109,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut taken = self.limiter.taken();
+        let mut taken = self.limiter.lock_counts();
         taken.unauthenticated.remove(&self.id);
         taken.clients -= usize::from(self.is_client);
     }

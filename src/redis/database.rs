@@ -21,8 +21,8 @@ pub(super) struct Database {
 
 impl Database {
     /// One database for each prefix. Without prefixes, database 0 has all keys.
-    pub(super) fn all(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
-        check(prefixes).map_err(|why| ListenError::Prefixes { why })?;
+    pub(super) fn from_prefixes(prefixes: &[String]) -> Result<Vec<Self>, ListenError> {
+        check_prefixes(prefixes).map_err(|why| ListenError::Prefixes { why })?;
         let whole = [String::new()];
         let (prefixes, subscriber_counts) =
             (if prefixes.is_empty() { &whole } else { prefixes }, Arc::default());
@@ -41,7 +41,7 @@ impl Database {
     }
 }
 
-fn check(prefixes: &[String]) -> Result<(), String> {
+fn check_prefixes(prefixes: &[String]) -> Result<(), String> {
     if prefixes.len() > DATABASES_MAX {
         return Err(format!("there are {}, and {DATABASES_MAX} at most", prefixes.len()));
     }

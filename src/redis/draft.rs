@@ -19,7 +19,7 @@ use crate::{Condition, Error, Transaction, WithTtl};
 /// The most bytes that the commands of one draft may read and write in total.
 const HANDLED_BYTES_MAX: usize = 16 << 20;
 
-/// [`Draft::run`], or a function that also runs scripts.
+/// [`Draft::evaluate`], or a function that also runs scripts.
 pub(super) type EvaluateFn<'a> = dyn FnMut(&mut Draft, &Command) -> crate::Result<Reply> + 'a;
 
 /// The TTL of a written value. `Unchanged` keeps the key's current TTL.
@@ -57,14 +57,14 @@ impl Draft {
     }
 
     /// A copy for the commands of another client, which have their own limit.
-    pub(super) fn continued(&self) -> Self {
+    pub(super) fn fork_for_next_client(&self) -> Self {
         let written = self.written.clone();
         let (database, read, published) = (self.database.clone(), self.read.clone(), self.published.clone());
         Self { database, read, written, published, missing_keys: BTreeSet::new(), handled: 0 }
     }
 
     /// Evaluates a command that is not a script.
-    pub(super) fn run(&mut self, command: &Command) -> crate::Result<Reply> {
+    pub(super) fn evaluate(&mut self, command: &Command) -> crate::Result<Reply> {
         let outcome = match command.kind {
             CommandKind::Read(run) | CommandKind::Write(run) => run(self, command),
             CommandKind::Local(run) => run(command),
@@ -74,15 +74,15 @@ impl Draft {
         };
         // The replies of `COMMAND` are large, and come from no key.
         let unread = if let (CommandKind::Local(_), Ok(reply)) = (command.kind, &outcome) {
-            reply.memory()
+            reply.memory_bytes()
         } else {
             0
         };
-        self.charge(unread).map(|()| outcome.into())
+        self.charge_bytes(unread).map(|()| outcome.into())
     }
 
     /// Counts `bytes` as handled. Fails if the draft is over its limit.
-    pub(super) fn charge(&mut self, bytes: usize) -> crate::Result<()> {
+    pub(super) fn charge_bytes(&mut self, bytes: usize) -> crate::Result<()> {
         self.handled += bytes;
         match self.handled {
             ..=HANDLED_BYTES_MAX => Ok(()),
@@ -92,7 +92,7 @@ impl Draft {
         }
     }
 
-    fn stored(&mut self, key: &Bytes) -> Option<&WithTtl> {
+    fn stored_value(&mut self, key: &Bytes) -> Option<&WithTtl> {
         let found = self.read.get(key);
         if found.is_none() {
             self.missing_keys.insert(key.clone());
@@ -102,26 +102,26 @@ impl Draft {
 
     /// The version that was read; 0: absent.
     pub(super) fn version(&mut self, key: &Bytes) -> u64 {
-        self.stored(key).map_or(0, |stored| stored.found.version)
+        self.stored_value(key).map_or(0, |stored| stored.found.version)
     }
 
     pub(super) fn get(&mut self, key: &Bytes) -> Option<Bytes> {
         let value = match self.written.get(key) {
             Some(written) => written.as_ref()?.0.clone(),
-            None => self.stored(key)?.found.value.clone(),
+            None => self.stored_value(key)?.found.value.clone(),
         };
         self.handled += value.len();
         Some(value)
     }
 
     /// A key's remaining TTL, or `None` if the key has no TTL or is absent.
-    pub(super) fn left(&mut self, key: &Bytes) -> Option<Duration> {
+    pub(super) fn remaining_ttl(&mut self, key: &Bytes) -> Option<Duration> {
         match self.written.get(key) {
             Some(None | Some((_, NewTtl::Forever))) => None,
             Some(Some((_, NewTtl::For(left)))) => Some(*left),
             // An expired key exists until a log entry removes it, so report at least 1 ms.
             Some(Some((_, NewTtl::Unchanged))) | None => {
-                Some(self.stored(key)?.left?.max(Duration::from_millis(1)))
+                Some(self.stored_value(key)?.left?.max(Duration::from_millis(1)))
             }
         }
     }
@@ -162,18 +162,18 @@ impl Draft {
     }
 
     /// Whether this removes a key that `earlier` stores, or stores one that it removes. One commit would hide that from watches.
-    pub(super) fn reverses(&self, earlier: &Self) -> bool {
+    pub(super) fn reverses_existence_in(&self, earlier: &Self) -> bool {
         let mut written = earlier.written.iter();
         written
             .any(|(key, before)| self.written.get(key).is_some_and(|now| now.is_some() != before.is_some()))
     }
 
-    pub(super) fn writes(&self) -> bool {
+    pub(super) fn has_writes(&self) -> bool {
         !self.written.is_empty() || !self.published.is_empty()
     }
 
     /// The transaction's keys include the database's prefix.
-    pub(super) fn transaction(self) -> crate::Result<Transaction> {
+    pub(super) fn into_transaction(self) -> crate::Result<Transaction> {
         if self.written.contains_key(&Bytes::new()) {
             return Err(Error::TooLarge("a key cannot be empty".into()));
         }

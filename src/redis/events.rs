@@ -10,7 +10,7 @@ use bytes::Bytes;
 
 use super::channels::{self, SubscriberCounts, TopicKind};
 use super::glob::Glob;
-use super::reply::{ErrorReply, Reply, refusal};
+use super::reply::{ErrorReply, Reply, err_reply};
 use crate::{Change, Clerk, Event, Keys, Watch};
 
 const KEYSPACE_CHANNEL_PREFIX: &[u8] = b"__keyspace@0__:";
@@ -55,32 +55,33 @@ impl Subscriptions {
     }
 
     /// `clerk` is that of database 0.
-    pub(super) async fn add(
+    pub(super) async fn subscribe(
         &mut self,
         clerk: &Clerk,
         topic: TopicKind,
         names: &[Bytes],
     ) -> Result<Vec<Reply>, ErrorReply> {
         if self.topics.len() + names.len() > TOPICS_MAX {
-            return Err(refusal(format!("a connection has {TOPICS_MAX} subscriptions at most")));
+            return Err(err_reply(format!("a connection has {TOPICS_MAX} subscriptions at most")));
         }
-        let patterns = names.iter().map(|name| checked(topic, name)).collect::<Result<Vec<_>, _>>()?;
+        let patterns =
+            names.iter().map(|name| checked_pattern(topic, name)).collect::<Result<Vec<_>, _>>()?;
         let clerk = self.clerk.clone().unwrap_or_else(|| clerk.with_one_cluster());
         // A new watch begins at such an index by itself.
         let after = if self.is_empty() { None } else { Some(clerk.read_index().await?) };
         let mut events = None;
         if self.events.is_none()
-            && names.iter().zip(&patterns).any(|(name, glob)| gets_events(topic, name, glob))
+            && names.iter().zip(&patterns).any(|(name, glob)| may_match_keyspace_events(topic, name, glob))
         {
             events = Some(clerk.watch(Keys::prefix(""), after).await?);
         }
-        if self.messages.is_none() && !names.iter().all(|name| channels::is_reserved(name)) {
+        if self.messages.is_none() && !names.iter().all(|name| channels::is_keyspace_channel(name)) {
             self.messages = Some(clerk.watch(Keys::prefix(channels::MESSAGES_KEY), after).await?);
         }
         (self.events, self.clerk) = (self.events.take().or(events), Some(clerk));
         let add = |(name, pattern): (&Bytes, Glob)| {
             self.topics.entry((topic, name.clone())).or_insert_with(|| {
-                self.subscriber_counts.join((topic, name.clone()));
+                self.subscriber_counts.add_subscriber((topic, name.clone()));
                 Subscription { pattern, after: after.unwrap_or(0) }
             });
             self.confirmation(topic, "subscribe", Some(name.clone()))
@@ -95,7 +96,7 @@ impl Subscriptions {
     }
 
     /// With no names, removes all subscriptions of this kind. What they have not been given yet is lost.
-    pub(super) fn remove(&mut self, topic: TopicKind, mut names: Vec<Bytes>) -> Vec<Reply> {
+    pub(super) fn unsubscribe(&mut self, topic: TopicKind, mut names: Vec<Bytes>) -> Vec<Reply> {
         if names.is_empty() {
             names.extend(self.topics.keys().filter(|(kind, _)| *kind == topic).map(|(_, name)| name.clone()));
         }
@@ -104,7 +105,7 @@ impl Subscriptions {
         }
         let remove = |name: Bytes| {
             if self.topics.remove(&(topic, name.clone())).is_some() {
-                self.subscriber_counts.leave((topic, name.clone()));
+                self.subscriber_counts.remove_subscriber((topic, name.clone()));
             }
             if self.topics.is_empty() {
                 (self.clerk, self.events, self.messages) = (None, None, None);
@@ -116,33 +117,36 @@ impl Subscriptions {
 
     fn confirmation(&self, topic: TopicKind, verb: &str, name: Option<Bytes>) -> Reply {
         let verb = if topic == TopicKind::Pattern { format!("p{verb}") } else { verb.into() };
-        Reply::Push(vec![Reply::text(verb), Reply::value(name), Reply::count(self.topics.len())])
+        Reply::Push(vec![Reply::text(verb), Reply::bulk_or_nil(name), Reply::count(self.topics.len())])
     }
 
     /// The next log entry that has published anything. Never returns without subscriptions.
-    pub(super) async fn next(&mut self) -> Result<Published, MissedMessages> {
+    pub(super) async fn next_published(&mut self) -> Result<Published, MissedMessages> {
         tokio::select! {
-            event = next_of(&mut self.events) => published(event, keyspace_events),
-            event = next_of(&mut self.messages) => published(event, messages),
+            event = next_event_if_watching(&mut self.events) => decode_event(event, keyspace_events),
+            event = next_event_if_watching(&mut self.messages) => decode_event(event, published_messages),
         }
     }
 
-    /// As [`next`](Self::next), up to a log index.
-    pub(super) async fn next_until(&mut self, index: u64) -> Result<Option<Published>, MissedMessages> {
+    /// As [`next_published`](Self::next_published), up to a log index.
+    pub(super) async fn next_published_until(
+        &mut self,
+        index: u64,
+    ) -> Result<Option<Published>, MissedMessages> {
         for (watch, decode) in
-            [(&mut self.events, keyspace_events as DecodeFn), (&mut self.messages, messages)]
+            [(&mut self.events, keyspace_events as DecodeFn), (&mut self.messages, published_messages)]
         {
             if let Some(watch) = watch
                 && let Some(event) = watch.next_until(index).await.transpose()
             {
-                return published(event, decode).map(Some);
+                return decode_event(event, decode).map(Some);
             }
         }
         Ok(None)
     }
 
     /// One push for each subscription that matches the channel, and that began before the entry at `index`.
-    pub(super) fn pushes(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
+    pub(super) fn pushes_for(&self, index: u64, [channel, payload]: &[Bytes; 2]) -> Vec<Reply> {
         let push = |((topic, own), Subscription { pattern, .. }): (&(TopicKind, Bytes), &Subscription)| {
             let head = match topic {
                 TopicKind::Channel if own == channel => vec!["message".into()],
@@ -158,11 +162,13 @@ impl Subscriptions {
 
 impl Drop for Subscriptions {
     fn drop(&mut self) {
-        std::mem::take(&mut self.topics).into_keys().for_each(|topic| self.subscriber_counts.leave(topic));
+        std::mem::take(&mut self.topics)
+            .into_keys()
+            .for_each(|topic| self.subscriber_counts.remove_subscriber(topic));
     }
 }
 
-async fn next_of(watch: &mut Option<Watch>) -> crate::Result<Event> {
+async fn next_event_if_watching(watch: &mut Option<Watch>) -> crate::Result<Event> {
     let Some(watch) = watch else { return std::future::pending().await };
     watch.next().await
 }
@@ -170,7 +176,7 @@ async fn next_of(watch: &mut Option<Watch>) -> crate::Result<Event> {
 /// The channels and payloads that one watch finds in a change.
 type DecodeFn = fn(&Change) -> Vec<[Bytes; 2]>;
 
-fn published(event: crate::Result<Event>, decode: DecodeFn) -> Result<Published, MissedMessages> {
+fn decode_event(event: crate::Result<Event>, decode: DecodeFn) -> Result<Published, MissedMessages> {
     match event {
         Ok(Event::Changes { index, changes }) => {
             Ok(Published { index, messages: changes.iter().flat_map(decode).collect() })
@@ -179,9 +185,9 @@ fn published(event: crate::Result<Event>, decode: DecodeFn) -> Result<Published,
     }
 }
 
-fn messages(change: &Change) -> Vec<[Bytes; 2]> {
+fn published_messages(change: &Change) -> Vec<[Bytes; 2]> {
     let stored = change.now.iter().filter(|_| change.key == channels::MESSAGES_KEY);
-    stored.flat_map(|now| channels::decode(&now.value)).collect()
+    stored.flat_map(|now| channels::decode_messages(&now.value)).collect()
 }
 
 /// Two for each change, except of the key that carries messages.
@@ -199,19 +205,20 @@ fn keyspace_events(change: &Change) -> Vec<[Bytes; 2]> {
         .into()
 }
 
-fn gets_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
+fn may_match_keyspace_events(topic: TopicKind, name: &[u8], pattern: &Glob) -> bool {
     let fits = |family: &[u8]| {
-        name.starts_with(family) || topic == TopicKind::Pattern && family.starts_with(pattern.prefix())
+        name.starts_with(family)
+            || topic == TopicKind::Pattern && family.starts_with(pattern.literal_prefix())
     };
     fits(KEYSPACE_CHANNEL_PREFIX) || fits(KEYEVENT_CHANNEL_PREFIX)
 }
 
 /// Rejects a channel or pattern that can never receive a message.
-fn checked(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
+fn checked_pattern(topic: TopicKind, name: &Bytes) -> Result<Glob, ErrorReply> {
     let pattern = Glob::new(name)?;
-    match !channels::is_reserved(name) || gets_events(topic, name, &pattern) {
+    match !channels::is_keyspace_channel(name) || may_match_keyspace_events(topic, name, &pattern) {
         true => Ok(pattern),
-        false => Err(refusal(
+        false => Err(err_reply(
             "raftmap's only keyspace events are __keyspace@0__:KEY and __keyevent@0__:set, del, expired",
         )),
     }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 
-use super::reply::{ErrorReply, refusal};
+use super::reply::{ErrorReply, err_reply};
 
 /// The longest pattern. Matching takes up to pattern length times key length steps.
 const BYTES_MAX: usize = 1_024;
@@ -14,12 +14,12 @@ impl Glob {
     pub(super) fn new(pattern: &Bytes) -> Result<Self, ErrorReply> {
         match pattern.len() {
             ..=BYTES_MAX => Ok(Self(pattern.clone())),
-            _ => Err(refusal(format!("a pattern has {BYTES_MAX} bytes at most"))),
+            _ => Err(err_reply(format!("a pattern has {BYTES_MAX} bytes at most"))),
         }
     }
 
     /// The literal prefix of every match.
-    pub(super) fn prefix(&self) -> &[u8] {
+    pub(super) fn literal_prefix(&self) -> &[u8] {
         self.0.split(|byte| b"*?[\\".contains(byte)).next().unwrap_or_default()
     }
 
@@ -32,7 +32,7 @@ impl Glob {
                 continue;
             }
             let [byte, behind @ ..] = text else { return pattern.is_empty() };
-            match (step(pattern, *byte), star) {
+            match (match_one_byte(pattern, *byte), star) {
                 (Some(rest), _) => (pattern, text) = (rest, behind),
                 (None, Some((rest, [_, again @ ..]))) => {
                     (pattern, text, star) = (rest, again, Some((rest, again)))
@@ -44,21 +44,21 @@ impl Glob {
 }
 
 /// If the pattern's first element matches `byte`, returns the rest of the pattern.
-fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
+fn match_one_byte(pattern: &[u8], byte: u8) -> Option<&[u8]> {
     let (fits, rest) = match pattern {
         [] => return None,
         [b'?', rest @ ..] => (true, rest),
         [b'[', b'^', rest @ ..] => {
-            let (is_among, rest) = class(rest, byte);
+            let (is_among, rest) = match_class(rest, byte);
             (!is_among, rest)
         }
-        [b'[', rest @ ..] => class(rest, byte),
+        [b'[', rest @ ..] => match_class(rest, byte),
         [b'\\', own, rest @ ..] | [own, rest @ ..] => (*own == byte, rest),
     };
     fits.then_some(rest)
 }
 
-fn class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
+fn match_class(mut pattern: &[u8], byte: u8) -> (bool, &[u8]) {
     let mut is_among = false;
     loop {
         let (one, other, rest) = match pattern {

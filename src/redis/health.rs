@@ -36,7 +36,7 @@ impl QuorumHealth {
     }
 
     /// Succeeds if a quorum has just confirmed a leader. Waits for an election until `end`.
-    pub(super) async fn confirm(&self, end: Instant) -> crate::Result<()> {
+    pub(super) async fn confirm_quorum(&self, end: Instant) -> crate::Result<()> {
         let confirmed = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
         if confirmed().is_none_or(|at| now > at + CONFIRMATION_REUSED_FOR) {
@@ -46,13 +46,17 @@ impl QuorumHealth {
         Ok(())
     }
 
-    /// Has [`guard`](Self::guard) check the quorum.
-    pub(super) fn doubt(&self) {
+    /// Has [`monitor_quorum`](Self::monitor_quorum) check the quorum.
+    pub(super) fn request_check(&self) {
         self.check_requested.notify_one();
     }
 
     /// Checks the quorum when it is in doubt, and regularly while there are subscribers. Each check may take `deadline`.
-    pub(super) async fn guard(&self, subscriber_counts: &SubscriberCounts, deadline: Duration) -> Infallible {
+    pub(super) async fn monitor_quorum(
+        &self,
+        subscriber_counts: &SubscriberCounts,
+        deadline: Duration,
+    ) -> Infallible {
         loop {
             match subscriber_counts.is_empty() {
                 true => self.check_requested.notified().await,
@@ -69,12 +73,12 @@ impl QuorumHealth {
 
     /// Overload is no reason to close connections.
     async fn finds_no_quorum(&self, deadline: Duration) -> bool {
-        !matches!(self.confirm(Instant::now() + deadline).await, Ok(()) | Err(Error::Busy(_)))
+        !matches!(self.confirm_quorum(Instant::now() + deadline).await, Ok(()) | Err(Error::Busy(_)))
     }
 
     /// Returns once checks that began after `opened` have found this member cut off. A newer connection is left time to ask
     /// `SENTINEL`, or to learn from a reply what is wrong.
-    pub(super) async fn cut_off_since(&self, opened: Instant) {
+    pub(super) async fn wait_until_cut_off(&self, opened: Instant) {
         drop(self.cut_off.subscribe().wait_for(|begun| *begun >= Some(opened)).await);
     }
 }

@@ -119,15 +119,15 @@ struct Server {
 pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, ListenError> {
     let options = &Options { deadline: options.deadline.min(DEADLINE_MAX), ..options.clone() };
     let scripts = Scripts::new(options).map(Arc::new);
-    let databases = Database::all(&options.prefixes)?.into_iter();
+    let databases = Database::from_prefixes(&options.prefixes)?.into_iter();
     let server = Server {
-        access: options.access()?,
+        access: options.load_access_control()?,
         stores: databases
             .map(|database| DatabaseStore::new(clerk, database, scripts.clone(), options.deadline))
             .collect(),
         cursors: Cursors::new(),
         health: QuorumHealth::new(clerk),
-        advertised: options.advertise.as_ref().and_then(Endpoint::of),
+        advertised: options.advertise.as_ref().and_then(Endpoint::from_address),
     };
     let unbound = |source| ListenError::Bind { address: options.address, source };
     let socket = TcpListener::bind(options.address).await.map_err(unbound)?;
@@ -135,8 +135,8 @@ pub async fn listen(clerk: &Clerk, options: &Options) -> Result<Listener, Listen
     let (server, deadline) = (Arc::new(server), options.deadline);
     let task = tokio::spawn(async move {
         tokio::select! {
-            () = accept(socket, server.clone()) => {}
-            never = server.health.guard(&server.stores[0].database.subscriber_counts, deadline) => match never {},
+            () = accept_connections(socket, server.clone()) => {}
+            never = server.health.monitor_quorum(&server.stores[0].database.subscriber_counts, deadline) => match never {},
         }
     });
     Ok(Listener { address, task })
@@ -155,7 +155,7 @@ impl Drop for Listener {
     }
 }
 
-async fn accept(socket: TcpListener, server: Arc<Server>) {
+async fn accept_connections(socket: TcpListener, server: Arc<Server>) {
     let (mut connections, limiter) = (JoinSet::new(), Arc::new(ConnectionLimiter::new()));
     for id in 1.. {
         let accepted = socket.accept().await;
@@ -163,10 +163,10 @@ async fn accept(socket: TcpListener, server: Arc<Server>) {
         match accepted {
             Ok((stream, _)) => {
                 if connections.len() >= limiter.connections_max {
-                    limiter.evict();
+                    limiter.evict_oldest_unauthenticated();
                     connections.join_next().await;
                 }
-                connections.spawn(serve(stream, server.clone(), id, limiter.take(id)));
+                connections.spawn(serve_connection(stream, server.clone(), id, limiter.admit(id)));
             }
             Err(error) => {
                 tracing::debug!(%error, "cannot accept a Redis connection");
@@ -176,7 +176,7 @@ async fn accept(socket: TcpListener, server: Arc<Server>) {
     }
 }
 
-async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, permit: ConnectionPermit) {
+async fn serve_connection(stream: TcpStream, server: Arc<Server>, id: i64, permit: ConnectionPermit) {
     let (evicted, opened) = (permit.evicted.clone(), tokio::time::Instant::now());
     let served = async {
         stream.set_nodelay(true)?;
@@ -186,7 +186,7 @@ async fn serve(stream: TcpStream, server: Arc<Server>, id: i64, permit: Connecti
             Some(tls) => Box::pin(tokio::time::timeout(LOGIN_TIMEOUT, tls.accept(stream)).await??),
             None => Box::pin(stream),
         };
-        let cut_off = server.health.cut_off_since(opened);
+        let cut_off = server.health.wait_until_cut_off(opened);
         connection::serve(stream, Session::new(server.clone(), id, own), permit, cut_off).await
     };
     let ended = tokio::select! {

@@ -14,7 +14,7 @@ impl Scripts {
         None
     }
 
-    pub(super) async fn interpret<T>(
+    pub(super) async fn with_interpreter<T>(
         self: Arc<Self>,
         _: Instant,
         _: impl FnOnce(&mut EvaluateFn<'_>) -> T,

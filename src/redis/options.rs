@@ -101,13 +101,13 @@ impl Options {
     /// # Errors
     /// As [`listen`](super::listen).
     pub fn validate(&self) -> Result<(), ListenError> {
-        Database::all(&self.prefixes).and(self.access()).map(drop)
+        Database::from_prefixes(&self.prefixes).and(self.load_access_control()).map(drop)
     }
 
-    pub(super) fn access(&self) -> Result<AccessControl, ListenError> {
+    pub(super) fn load_access_control(&self) -> Result<AccessControl, ListenError> {
         let tls = self.tls.as_deref().map(TcpTls::load).transpose()?;
         let read = |path: &Path| {
-            password(path).map_err(|source| ListenError::Password { path: path.into(), source })
+            read_password_hashes(path).map_err(|source| ListenError::Password { path: path.into(), source })
         };
         let password = self.password_file.as_deref().map(read).transpose()?;
         let is_protected = tls.as_ref().is_some_and(|tls| tls.checks_clients() || password.is_some());
@@ -118,7 +118,7 @@ impl Options {
     }
 }
 
-fn password(path: &Path) -> io::Result<[blake3::Hash; 2]> {
+fn read_password_hashes(path: &Path) -> io::Result<[blake3::Hash; 2]> {
     let text = io::read_to_string(io::Read::take(std::fs::File::open(path)?, 4_096))?;
     match text.trim_start_matches('\u{feff}').lines().next() {
         Some(line) if line.len() <= 1_024 && !line.trim().is_empty() => {

@@ -36,16 +36,16 @@ pub(super) type CommandResult = Result<Reply, ErrorReply>;
 pub(super) const OK: Reply = Reply::Status("OK");
 
 /// An error reply with the code `ERR`.
-pub(super) fn refusal(message: impl Display) -> ErrorReply {
+pub(super) fn err_reply(message: impl Display) -> ErrorReply {
     ErrorReply(format!("ERR {message}"))
 }
 
-pub(super) fn syntax() -> ErrorReply {
-    refusal("syntax error")
+pub(super) fn syntax_error() -> ErrorReply {
+    err_reply("syntax error")
 }
 
-pub(super) fn no_number() -> ErrorReply {
-    refusal("value is not an integer or out of range")
+pub(super) fn not_an_integer_error() -> ErrorReply {
+    err_reply("value is not an integer or out of range")
 }
 
 impl Reply {
@@ -53,7 +53,7 @@ impl Reply {
         Self::Bulk(text.into())
     }
 
-    pub(super) fn value(value: Option<Bytes>) -> Self {
+    pub(super) fn bulk_or_nil(value: Option<Bytes>) -> Self {
         value.map_or(Self::Nil, Self::Bulk)
     }
 
@@ -62,19 +62,19 @@ impl Reply {
     }
 
     /// The reply's approximate memory usage in bytes.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of::<Self>()
             + match self {
                 Self::Status(_) | Self::Integer(_) | Self::Nil | Self::NilArray => 0,
                 Self::ScriptStatus(message) | Self::Error(ErrorReply(message)) => message.len(),
                 Self::Bulk(bytes) => bytes.len(),
                 Self::Array(items) | Self::Map(items) | Self::Push(items) => {
-                    items.iter().map(Self::memory).sum()
+                    items.iter().map(Self::memory_bytes).sum()
                 }
             }
     }
 
-    pub(super) fn write(&self, version: RespVersion, out: &mut BytesMut) {
+    pub(super) fn encode(&self, version: RespVersion, out: &mut BytesMut) {
         let mut line = |kind: char, message: &dyn Display| _ = write!(out, "{kind}{message}\r\n");
         match (self, version) {
             (Self::Status(message), _) => line('+', message),
@@ -94,7 +94,7 @@ impl Reply {
             }
         }
         if let Self::Array(items) | Self::Map(items) | Self::Push(items) = self {
-            items.iter().for_each(|item| item.write(version, out));
+            items.iter().for_each(|item| item.encode(version, out));
         }
     }
 }

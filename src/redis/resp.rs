@@ -2,7 +2,7 @@
 
 use bytes::{Buf, Bytes, BytesMut};
 
-use super::reply::{ErrorReply, no_number};
+use super::reply::{ErrorReply, not_an_integer_error};
 
 /// The overhead charged for each word (command name or argument), in addition to its length.
 pub const WORD_BYTES: usize = 32;
@@ -30,7 +30,11 @@ impl Parser {
     ///
     /// # Errors
     /// See [`Malformed`].
-    pub fn next(&mut self, input: &mut BytesMut, bytes_max: usize) -> Result<Option<Vec<Bytes>>, Malformed> {
+    pub fn next_command(
+        &mut self,
+        input: &mut BytesMut,
+        bytes_max: usize,
+    ) -> Result<Option<Vec<Bytes>>, Malformed> {
         let line_max = LINE_MAX.min(bytes_max);
         while self.missing > 0 || self.args.is_empty() {
             let Some(end) = input.iter().take(line_max).position(|byte| *byte == b'\n') else {
@@ -44,15 +48,20 @@ impl Parser {
             let mut taken = end + 1;
             match (self.missing, line) {
                 (0, [b'*', count @ ..]) => {
-                    let count = integer(count).ok_or(Malformed("invalid multibulk length"))?;
+                    let count =
+                        parse_canonical_integer(count).ok_or(Malformed("invalid multibulk length"))?;
                     self.missing = usize::try_from(count).unwrap_or(0);
                     self.bytes = Some(self.missing.saturating_mul(WORD_BYTES))
                         .filter(|bytes| *bytes <= bytes_max)
                         .ok_or(TOO_LONG)?;
                 }
-                (0, typed) => self.args = split(typed).ok_or(Malformed("unbalanced quotes in request"))?,
+                (0, typed) => {
+                    self.args =
+                        split_inline_command(typed).ok_or(Malformed("unbalanced quotes in request"))?
+                }
                 (_, [b'$', length @ ..]) => {
-                    let length = integer(length).and_then(|length| usize::try_from(length).ok());
+                    let length =
+                        parse_canonical_integer(length).and_then(|length| usize::try_from(length).ok());
                     let length = length.ok_or(Malformed("invalid bulk length"))?;
                     if length > bytes_max.saturating_sub(self.bytes) {
                         return Err(TOO_LONG);
@@ -73,32 +82,32 @@ impl Parser {
 }
 
 /// Splits an inline command into words. Returns `None` if a quote is not closed, or closes before the end of its word.
-fn split(mut line: &[u8]) -> Option<Vec<Bytes>> {
+fn split_inline_command(mut line: &[u8]) -> Option<Vec<Bytes>> {
     let mut args = Vec::new();
     loop {
         line = line.trim_ascii_start();
         let arg;
         (arg, line) = match line {
             [] => return Some(args),
-            [quote @ (b'"' | b'\''), rest @ ..] => quoted(*quote, rest)?,
-            _ => bare(line),
+            [quote @ (b'"' | b'\''), rest @ ..] => read_quoted_arg(*quote, rest)?,
+            _ => read_unquoted_arg(line),
         };
         args.push(arg.into());
     }
 }
 
 /// A word that does not begin with a quote. It may end with a quoted part; any other quote in it stands for itself.
-fn bare(line: &[u8]) -> (Vec<u8>, &[u8]) {
+fn read_unquoted_arg(line: &[u8]) -> (Vec<u8>, &[u8]) {
     let end = line.iter().position(u8::is_ascii_whitespace).unwrap_or(line.len());
     if let Some(at) = line[..end].iter().position(|byte| b"\"'".contains(byte))
-        && let Some((tail, rest)) = quoted(line[at], &line[at + 1..])
+        && let Some((tail, rest)) = read_quoted_arg(line[at], &line[at + 1..])
     {
         return ([&line[..at], &tail].concat(), rest);
     }
     (line[..end].to_vec(), &line[end..])
 }
 
-fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
+fn read_quoted_arg(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
     let (mut arg, digit) = (Vec::new(), |byte: &u8| char::from(*byte).to_digit(16));
     loop {
         let byte;
@@ -123,16 +132,16 @@ fn quoted(quote: u8, mut line: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 }
 
 /// Parses a decimal integer in canonical form: no plus sign, no leading zero.
-pub(super) fn integer(digits: &[u8]) -> Option<i64> {
+pub(super) fn parse_canonical_integer(digits: &[u8]) -> Option<i64> {
     let is_plain = matches!(digits, [b'0'] | [b'1'..=b'9', ..] | [b'-', b'1'..=b'9', ..]);
     str::from_utf8(digits).ok().filter(|_| is_plain)?.parse().ok()
 }
 
-pub(super) fn number(arg: &[u8]) -> Result<i64, ErrorReply> {
-    integer(arg).ok_or_else(no_number)
+pub(super) fn parse_integer_arg(arg: &[u8]) -> Result<i64, ErrorReply> {
+    parse_canonical_integer(arg).ok_or_else(not_an_integer_error)
 }
 
 /// The first 64 bytes of a client's word in upper case, for comparing or quoting.
-pub(super) fn upper(arg: &[u8]) -> String {
+pub(super) fn upper_case_arg(arg: &[u8]) -> String {
     String::from_utf8_lossy(arg.get(..64).unwrap_or(arg)).to_ascii_uppercase()
 }

@@ -105,8 +105,8 @@ impl Rounds {
         );
         // Only scripts declare keys. A round that reads none finds out which ones are needed, or needs none.
         if jobs.iter().all(|job| job.keys.is_empty()) {
-            let RoundOutcome::Done(mut results) = self.round(&clerk, &mut jobs, None, None).await? else {
-                return Err(too_late());
+            let RoundOutcome::Done(mut results) = self.run_round(&clerk, &mut jobs, None, None).await? else {
+                return Err(too_late_error());
             };
             if let Some(result) = results.pop().flatten() {
                 return result;
@@ -114,7 +114,7 @@ impl Rounds {
         }
         match jobs.iter().any(may_write) {
             true => jobs.into_iter().for_each(|job| self.enqueue(job)),
-            false => self.finish(&clerk, jobs.into(), None).await,
+            false => self.run_rounds_until_done(&clerk, jobs.into(), None).await,
         }
         result.await.unwrap_or(Err(Error::RuntimeEnded))
     }
@@ -125,21 +125,21 @@ impl Rounds {
         let Some(queue) = lock(&self.waiting).push(job, keys) else { return };
         let rounds = self.clone();
         tokio::spawn(async move {
-            let next = || lock(&rounds.waiting).take(queue);
+            let next = || lock(&rounds.waiting).take_waiting(queue);
             while let Some(jobs) = next() {
-                rounds.finish(&rounds.root.with_one_cluster(), jobs.into(), Some(queue)).await;
+                rounds.run_rounds_until_done(&rounds.root.with_one_cluster(), jobs.into(), Some(queue)).await;
             }
         });
     }
 
     /// The length of the turn with which these jobs begin, if one of their keys is hot.
-    fn first_turn(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
+    fn initial_turn_length(&self, jobs: &VecDeque<QueuedCommands>) -> Option<Duration> {
         let (hot, now) = (lock(&self.hot), Instant::now());
         let mut keys = jobs.iter().filter(|job| may_write(job)).flat_map(|job| &job.keys);
         keys.find_map(|key| hot.get(key).filter(|(until, _)| now < *until)).map(|(_, length)| *length)
     }
 
-    fn note_hot(&self, key: Bytes, length: Duration) {
+    fn mark_key_hot(&self, key: Bytes, length: Duration) {
         let (mut hot, now) = (lock(&self.hot), Instant::now());
         hot.retain(|_, (until, _)| now < *until);
         if hot.len() < HOT_KEYS_MAX {
@@ -148,32 +148,38 @@ impl Rounds {
     }
 
     /// Runs rounds until each of the jobs has its result.
-    async fn finish(&self, clerk: &Clerk, jobs: VecDeque<QueuedCommands>, queue: Option<QueueId>) {
+    async fn run_rounds_until_done(
+        &self,
+        clerk: &Clerk,
+        jobs: VecDeque<QueuedCommands>,
+        queue: Option<QueueId>,
+    ) {
         let is_here =
             |job: &QueuedCommands| job.work.cluster.is_none_or(|cluster| cluster == clerk.cluster_changes());
         let (mut jobs, of_other_cluster): (VecDeque<QueuedCommands>, VecDeque<QueuedCommands>) =
             jobs.into_iter().partition(is_here);
         of_other_cluster.into_iter().for_each(|job| _ = job.done.send(Err(Error::ClusterChanged)));
-        let (mut turn, mut most) = (self.first_turn(&jobs), ROUND_MAX.0);
+        let (mut turn, mut most) = (self.initial_turn_length(&jobs), ROUND_MAX.0);
         while !jobs.is_empty() {
-            let count = fitting(&jobs).min(most);
+            let count = jobs_fitting_one_round(&jobs).min(most);
             let mut taken: Vec<QueuedCommands> = jobs.drain(..count).collect();
             // Jobs that are left over go before new ones.
             let open_to = queue.filter(|_| jobs.is_empty() && most >= ROUND_MAX.0);
-            let results = match self.round(clerk, &mut taken, turn, open_to).await {
+            let results = match self.run_round(clerk, &mut taken, turn, open_to).await {
                 Ok(RoundOutcome::Done(results)) => {
                     most += 1;
                     results
                 }
                 Ok(RoundOutcome::Conflict(key, took)) => {
-                    let length = Turn::length_after(turn.unwrap_or_default(), took);
-                    key.into_iter().for_each(|key| self.note_hot(key, length));
+                    let length = Turn::length_after_conflict(turn.unwrap_or_default(), took);
+                    key.into_iter().for_each(|key| self.mark_key_hot(key, length));
                     turn = Some(length);
                     Vec::new()
                 }
-                Ok(RoundOutcome::Late) => {
-                    taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect()
-                }
+                Ok(RoundOutcome::Late) => taken
+                    .iter()
+                    .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
+                    .collect(),
                 Err(error) if taken.len() == 1 => vec![Some(Err(error))],
                 // `Unknown` cannot be cloned, and both give the same reply.
                 Err(error) if error.is_in_doubt() => {
@@ -181,8 +187,11 @@ impl Rounds {
                 }
                 // Nothing was applied. The error may concern only one of them, or their size together.
                 Err(_) => {
-                    most = if taken.iter().any(is_late) { most } else { taken.len() / 2 };
-                    taken.iter().map(|job| is_late(job).then(|| Err(too_late()))).collect()
+                    most = if taken.iter().any(is_too_late_to_commit) { most } else { taken.len() / 2 };
+                    taken
+                        .iter()
+                        .map(|job| is_too_late_to_commit(job).then(|| Err(too_late_error())))
+                        .collect()
                 }
             };
             let (mut results, mut left) = (results.into_iter(), VecDeque::new());
@@ -199,7 +208,7 @@ impl Rounds {
 
     /// Reads the jobs' keys, within a turn of this length if one is given, evaluates the jobs in order, and commits.
     /// The jobs that reach the queue `open_to` before the turn begins are added, if they need no other keys.
-    async fn round(
+    async fn run_round(
         &self,
         clerk: &Clerk,
         jobs: &mut Vec<QueuedCommands>,
@@ -211,7 +220,7 @@ impl Rounds {
         };
         let in_time = || clerk.with_deadline(end - Instant::now());
         let in_database = || in_time().within(&self.database.prefix);
-        let mut keys = keys_of(jobs);
+        let mut keys = sorted_keys_of(jobs);
         if !keys.is_empty() && end <= Instant::now() {
             return Ok(RoundOutcome::Late);
         }
@@ -219,7 +228,7 @@ impl Rounds {
         let reads_more =
             jobs.iter().any(|job| job.keys.iter().any(|key| !job.work.watched.contains_key(key)));
         let mut turn = match turn.filter(|_| reads_more) {
-            Some(length) => in_database().turn(&keys, &[], length).await?,
+            Some(length) => in_database().wait_for_turn(&keys, &[], length).await?,
             None => None,
         };
         if let Some(queue) = open_to.filter(|_| turn.is_some()) {
@@ -228,7 +237,7 @@ impl Rounds {
                 job.work.cluster.is_none() && job.keys.iter().all(|key| keys.binary_search(key).is_ok())
             };
             jobs.extend(
-                lock(&self.waiting).take_early(queue, |job| is_covered(job) && room.next().is_some()),
+                lock(&self.waiting).take_matching(queue, |job| is_covered(job) && room.next().is_some()),
             );
         }
         let (begun, mut granted) = (Instant::now(), turn.as_mut().and_then(|turn| turn.found.take()));
@@ -248,9 +257,11 @@ impl Rounds {
                 (Vec::from_iter(jobs.iter().map(|job| job.work.clone())), reads_left > 0);
             let (draft, evaluated) = match self.scripts.clone().filter(|_| needs_lua) {
                 Some(scripts) => {
-                    scripts.interpret(end, move |run| evaluate(draft, &works, looks_ahead, run)).await?
+                    scripts
+                        .with_interpreter(end, move |run| evaluate_in_order(draft, &works, looks_ahead, run))
+                        .await?
                 }
-                None => evaluate(draft, &works, looks_ahead, &mut Draft::run),
+                None => evaluate_in_order(draft, &works, looks_ahead, &mut Draft::evaluate),
             };
             let missing_keys =
                 evaluated.iter().any(|evaluated| evaluated.as_ref().is_err_and(|keys| !keys.is_empty()));
@@ -261,7 +272,7 @@ impl Rounds {
             if !(missing_keys && looks_ahead) {
                 break (draft, results, is_confirmed);
             }
-            keys = keys_of(jobs);
+            keys = sorted_keys_of(jobs);
         };
         let is_idle = results.iter().all(Option::is_none);
         // The key from which a script derives others has changed between all reads.
@@ -269,15 +280,15 @@ impl Rounds {
             return Ok(RoundOutcome::Conflict(None, begun.elapsed()));
         }
         // A commit without writes confirms what was read.
-        if !draft.writes() && (is_confirmed || is_idle) {
+        if !draft.has_writes() && (is_confirmed || is_idle) {
             return Ok(RoundOutcome::Done(results));
         }
-        if jobs.iter().any(is_late) {
+        if jobs.iter().any(is_too_late_to_commit) {
             return Ok(RoundOutcome::Late);
         }
         let transacted = match turn {
-            Some(turn) => turn.commit(&in_time(), draft.transaction()?).await?,
-            None => in_time().commit(draft.transaction()?).await?,
+            Some(turn) => turn.commit(&in_time(), draft.into_transaction()?).await?,
+            None => in_time().commit(draft.into_transaction()?).await?,
         };
         Ok(match transacted {
             Transacted::Done { .. } => RoundOutcome::Done(results),
@@ -295,7 +306,7 @@ type Evaluated = Result<Result<Replies>, BTreeSet<Bytes>>;
 ///
 /// With `looks_ahead`, a work that lacks keys is taken to write what it would without them. The draft and all results are then
 /// void, but the later works show which keys they will need.
-fn evaluate(
+fn evaluate_in_order(
     mut draft: Draft,
     works: &[Arc<AtomicCommands>],
     looks_ahead: bool,
@@ -303,7 +314,7 @@ fn evaluate(
 ) -> (Draft, Vec<Evaluated>) {
     let (mut evaluated, begun) = (Vec::new(), Instant::now());
     for work in works {
-        let mut own = draft.continued();
+        let mut own = draft.fork_for_next_client();
         let is_changed =
             |(key, version): &(&Bytes, &u64)| own.version(key) != **version || own.has_written(key);
         let changed = work.watched.iter().filter(is_changed).count();
@@ -320,7 +331,7 @@ fn evaluate(
                 Err(missing_keys)
             }
             Ok(_) if changed > 0 => Ok(Ok(None)),
-            Ok(_) if own.reverses(&draft) => Err(BTreeSet::new()),
+            Ok(_) if own.reverses_existence_in(&draft) => Err(BTreeSet::new()),
             Ok(replies) => {
                 draft = own;
                 Ok(Ok(Some(replies)))
@@ -334,12 +345,12 @@ fn evaluate(
 }
 
 /// In ascending order, as the conditions of their draft are.
-fn keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
+fn sorted_keys_of(jobs: &[QueuedCommands]) -> Vec<Bytes> {
     jobs.iter().flat_map(|job| &job.keys).cloned().collect::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// How many of the first jobs share a round: at least one.
-fn fitting(jobs: &VecDeque<QueuedCommands>) -> usize {
+fn jobs_fitting_one_round(jobs: &VecDeque<QueuedCommands>) -> usize {
     let mut keys = BTreeSet::new();
     let fits = |job: &&QueuedCommands| {
         keys.extend(job.keys.iter().cloned());
@@ -352,11 +363,11 @@ fn may_write(job: &QueuedCommands) -> bool {
     job.work.commands.iter().any(|command| matches!(command.kind, CommandKind::Write(_) | CommandKind::Eval))
 }
 
-fn is_late(job: &QueuedCommands) -> bool {
+fn is_too_late_to_commit(job: &QueuedCommands) -> bool {
     Instant::now() + COMMIT_TIME_MIN > job.end
 }
 
-fn too_late() -> Error {
+fn too_late_error() -> Error {
     Error::Busy("no time was left for the commit")
 }
 

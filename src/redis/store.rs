@@ -9,8 +9,8 @@ use tokio::time::Instant;
 
 use super::commands::{Command, CommandKind};
 use super::database::Database;
-use super::handlers::strings::{increment, overflow};
-use super::reply::{CommandResult, ErrorReply, OK, Reply, no_number, refusal};
+use super::handlers::strings::{overflow_error, parse_increment};
+use super::reply::{CommandResult, ErrorReply, OK, Reply, err_reply, not_an_integer_error};
 use super::rounds::Rounds;
 use super::{Scripts, channels};
 use crate::{AbortReason, Aborted, Clerk, Error, Reads};
@@ -59,34 +59,39 @@ impl DatabaseStore {
     }
 
     /// Executes one command. A command that maps to a single `Clerk` call needs no prior read and no retry.
-    pub(super) async fn one(&self, command: &Command, end: Instant) -> CommandResult {
+    pub(super) async fn execute_one(&self, command: &Command, end: Instant) -> CommandResult {
         let clerk = self.clerk.with_deadline(end - Instant::now());
         Ok(match (command.name, &command.args[..]) {
-            ("GET", [key]) => Reply::value(clerk.get(key).await?.map(|found| found.value)),
+            ("GET", [key]) => Reply::bulk_or_nil(clerk.get(key).await?.map(|found| found.value)),
             ("SET", [key, value]) if !key.is_empty() && key != channels::MESSAGES_KEY => {
                 clerk.put(key, value).await.map(|_| OK)?
             }
             ("DEL" | "UNLINK", [key]) => Reply::count(clerk.delete(key).await?),
-            ("DEL" | "UNLINK" | "EXISTS", _) => self.in_pieces(command, end).await?,
+            ("DEL" | "UNLINK" | "EXISTS", _) => self.execute_in_chunks(command, end).await?,
             ("INCR" | "DECR" | "INCRBY" | "DECRBY", [key, ..]) if !key.is_empty() => {
-                Reply::Integer(clerk.add(key, increment(command)?).await?)
+                Reply::Integer(clerk.add(key, parse_increment(command)?).await?)
             }
-            _ => self.alone(None, command, end).await?,
+            _ => self.execute_in_round(None, command, end).await?,
         })
     }
 
-    async fn alone(&self, bound: Option<&Clerk>, command: &Command, end: Instant) -> crate::Result<Reply> {
+    async fn execute_in_round(
+        &self,
+        bound: Option<&Clerk>,
+        command: &Command,
+        end: Instant,
+    ) -> crate::Result<Reply> {
         let commands = std::slice::from_ref(command);
         let replies = self.rounds.execute(bound, commands, &BTreeMap::new(), end).await?;
         Ok(replies.and_then(|mut replies| replies.pop()).unwrap_or(Reply::Nil))
     }
 
     /// Executes a command that counts its keys: atomically if one transaction holds them, and otherwise in pieces that do.
-    async fn in_pieces(&self, command: &Command, mut end: Instant) -> CommandResult {
+    async fn execute_in_chunks(&self, command: &Command, mut end: Instant) -> CommandResult {
         let bound = self.root.with_one_cluster();
         let (mut pieces, mut sum) = (Vec::from_iter(command.args.chunks(KEYS_PER_READ_MAX).rev()), 0);
         while let Some(keys) = pieces.pop() {
-            match self.alone(Some(&bound), &command.with_args(keys), end).await {
+            match self.execute_in_round(Some(&bound), &command.with_args(keys), end).await {
                 Ok(Reply::Integer(count)) => (sum, end) = (sum + count, Instant::now() + self.deadline),
                 Ok(other) => return Ok(other),
                 Err(Error::TooLarge(_)) if keys.len() > 1 => {
@@ -95,7 +100,7 @@ impl DatabaseStore {
                 // A key outside the limits does not exist.
                 Err(Error::TooLarge(_)) => {}
                 Err(error) if sum > 0 && matches!(command.kind, CommandKind::Write(_)) => {
-                    return Err(halfway(error));
+                    return Err(partial_delete_error(error));
                 }
                 Err(error) => return Err(error.into()),
             }
@@ -104,7 +109,11 @@ impl DatabaseStore {
     }
 
     /// Executes adjacent commands of a pipeline with one commit.
-    pub(super) async fn batch(&self, commands: &[Command], end: Instant) -> crate::Result<Vec<Reply>> {
+    pub(super) async fn execute_batch(
+        &self,
+        commands: &[Command],
+        end: Instant,
+    ) -> crate::Result<Vec<Reply>> {
         Ok(self.rounds.execute(None, commands, &BTreeMap::new(), end).await?.unwrap_or_default())
     }
 
@@ -123,8 +132,8 @@ impl DatabaseStore {
 }
 
 /// The failure of a command that removes keys in several transactions.
-pub(super) fn halfway(error: Error) -> ErrorReply {
-    refusal(format!("some keys may be left: {}", ErrorReply::from(error).0))
+pub(super) fn partial_delete_error(error: Error) -> ErrorReply {
+    err_reply(format!("some keys may be left: {}", ErrorReply::from(error).0))
 }
 
 impl From<Error> for ErrorReply {
@@ -132,19 +141,19 @@ impl From<Error> for ErrorReply {
         let try_again = |error: &Error| Self(format!("TRYAGAIN not done: {error}"));
         match error {
             _ if error.is_in_doubt() => {
-                refusal("unknown outcome: the write may have happened, or may still happen")
+                err_reply("unknown outcome: the write may have happened, or may still happen")
             }
-            Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => no_number(),
-            Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow(),
+            Error::Undone(Aborted { why: AbortReason::NoNumber, .. }) => not_an_integer_error(),
+            Error::Undone(Aborted { why: AbortReason::Overflow, .. }) => overflow_error(),
             Error::QuotaExceeded { .. } => Self(format!("OOM {error}")),
             // Only an operator can free the disk.
-            Error::NoSpace => refusal(error),
+            Error::NoSpace => err_reply(error),
             // The client's next command reads again, so these pass too.
             Error::Released | Error::SnapshotExpired | Error::Unmet { .. } | Error::ClusterChanged => {
                 try_again(&error)
             }
             _ if error.is_transient() => try_again(&error),
-            _ => refusal(error),
+            _ => err_reply(error),
         }
     }
 }

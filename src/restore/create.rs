@@ -47,7 +47,7 @@ impl<F: Fs> Found<F> {
         let RecoveredState { mut map, in_file, configuration, term, progress, .. } = left;
         let (index, term) = (Index(map.applied().index.0.saturating_add(INDEX_GAP)), term.next());
         let base = Position { index, term: map.applied().term };
-        map.pass_to(Position { index, term });
+        map.jump_to_position(Position { index, term });
         let incarnation = Member { disk: wal.disk_id(), role: Role::Voter, address: Some(address) };
         let configuration = first_configuration(&fs, configuration, node, incarnation, dir)?;
         let (cluster_id, source_cluster_id) =

@@ -31,7 +31,7 @@ impl SnapshotInFile {
         &self,
         outline: &StateMachine,
     ) -> impl Iterator<Item = Result<Bytes, SnapshotError>> {
-        let head = Bytes::from(outline.image().head());
+        let head = Bytes::from(outline.image().encoded_head());
         // The first chunk holds the whole head.
         let mut replaced = head.len();
         let rest = self.reader.content().map(move |chunk| Ok(chunk?.slice(std::mem::take(&mut replaced)..)));
@@ -55,7 +55,7 @@ impl SnapshotInFile {
                     visited = visit(pair);
                 }
             };
-            let fed = restore.feed_passing(&chunk.map_err(RestoreError::Snapshot)?, pass);
+            let fed = restore.feed_and_pass_pairs(&chunk.map_err(RestoreError::Snapshot)?, pass);
             fed.map_err(|_| RestoreError::NoBeginning)?;
         }
         Ok(visited)

@@ -209,7 +209,7 @@ impl<F: Fs> Found<F> {
 
     /// The remaining TTL with which the key would be restored. `None`: the key has no TTL, or is absent.
     pub fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        self.0.map.ttl(key)
+        self.0.map.remaining_ttl(key)
     }
 
     /// The entry after [`index`](Self::index), if damage is why the result ends there. That entry and all later ones are lost.

@@ -45,7 +45,7 @@ impl PastDamage {
             };
             self.uncertain.extend(keys);
         }
-        map.pass_to(entry.position);
+        map.jump_to_position(entry.position);
         Ok(())
     }
 
@@ -79,7 +79,7 @@ impl PastDamage {
                     let is_newest = last.replace(key.clone()).is_none_or(|last| last != key);
                     let is_in_doubt = self.uncertain.contains(&key)
                         || inputs.iter().any(|newer| newer.age < age && key < newer.lost_below);
-                    let ttl = map.ttl(&key);
+                    let ttl = map.remaining_ttl(&key);
                     let time_passed = self.log_time.0.saturating_sub(map.log_time().0);
                     let has_expired =
                         self.damage.is_some() && ttl.is_some_and(|ttl| ttl.as_millis() <= time_passed.into());
@@ -227,7 +227,7 @@ mod tests {
         let log = Vec::from_iter((1..=ENDS[3]).map(|index| entry(index, &mut random)));
         let (mut map, mut snapshot) = (StateMachine::new(Limits::default()), Vec::new());
         for entry in &log {
-            map = map.blocking();
+            map = map.blocking_clone();
             source::apply(&mut map, entry).unwrap();
             if ENDS[..3].contains(&entry.position.index.0) {
                 map.freeze();
@@ -252,7 +252,7 @@ mod tests {
                 let Ok(tables) = dir.open_cover(ENDS[2]) else { continue };
                 let (mut restore, mut past) = (SnapshotDecoder::for_tables(), PastDamage::default());
                 restore.feed(&snapshot).unwrap();
-                let mut map = restore.finish_on(tables).unwrap().blocking();
+                let mut map = restore.finish_on_tables(tables).unwrap().blocking_clone();
                 log[ENDS[2] as usize..].iter().for_each(|entry| past.execute(&mut map, entry).unwrap());
                 let (mut missing, mut lost) = (right.clone(), Vec::new());
                 let check = |item: Exported<'_>| {

@@ -147,7 +147,7 @@ impl Snapshot {
             Pairs::Copied(map) => Ok((**map).clone()),
         };
         match loaded {
-            Ok(map) => Ok(Some(map.blocking())),
+            Ok(map) => Ok(Some(map.blocking_clone())),
             Err(LoadError::File(error @ SnapshotError::Io { .. })) => Err(RestoreError::Snapshot(error)),
             Err(_) => Ok(None),
         }

@@ -190,7 +190,7 @@ pub(super) fn apply(map: &mut StateMachine, entry: &Entry) -> Result<Option<Conf
         map.apply(position, proposal).map_err(table_read_error)?;
     }
     if map.applied() != entry.position {
-        map.skip(entry.position);
+        map.skip_entry(entry.position);
     }
     let is_configuration = matches!(entry::kind(&entry.payload), Ok(Kind::Configuration));
     is_configuration

@@ -36,7 +36,7 @@ fn member(parent: &Path, id: u64) -> PathBuf {
         .with_block_bytes(64);
     let mut map = StateMachine::new(Limits::default());
     for (end, number) in ENDS.into_iter().zip(10_000..) {
-        map = map.blocking();
+        map = map.blocking_clone();
         for index in map.applied().index.0 + 1..=end {
             source::apply(&mut map, &committed_entry(index)).unwrap();
         }
@@ -180,7 +180,7 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
 
     found.restore_alone(&new, AcceptLostWrites).unwrap();
     let restored = look(&[new]).unwrap().0.map;
-    map.pass_to(restored.applied());
+    map.jump_to_position(restored.applied());
     assert_eq!(restored.digest().unwrap(), map.digest().unwrap());
     let complete = reports.try_iter().filter(|it| Some(it.done_bytes) == it.total_bytes).map(|it| it.step);
     assert_eq!(Vec::from_iter(complete), [Step::Verifying, Step::Reading, Step::Writing]);
@@ -191,7 +191,7 @@ fn a_large_backup_alone_is_restored_from_its_file_and_each_step_is_reported() {
 fn a_restore_detects_a_backup_that_diverges_from_a_directory_with_tables() {
     let temp = tempfile::tempdir().unwrap();
     let mut other = maps()[&100].clone();
-    other.pass_to(committed_entry(140).position);
+    other.jump_to_position(committed_entry(140).position);
     let refused = look(&[member(temp.path(), 1), backup(temp.path(), &other)]).unwrap_err();
     assert!(matches!(refused, RestoreError::Diverged { index: 140, .. }), "{refused}");
 }

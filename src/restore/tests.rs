@@ -59,7 +59,7 @@ pub(super) fn maps() -> BTreeMap<u64, StateMachine> {
             Some(body) => {
                 _ = map.apply(entry.position, Proposal::decode(&body, map.limits()).unwrap()).unwrap()
             }
-            None => map.skip(entry.position),
+            None => map.skip_entry(entry.position),
         }
         (index, map.clone())
     };

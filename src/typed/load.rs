@@ -3,7 +3,7 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedError, TypedMap, encode};
+use super::{MapKey, Result, TypedError, TypedMap, encode_value};
 use crate::errors::{LoadCause, LoadError};
 use crate::results::Row;
 
@@ -35,15 +35,18 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         let encoded = rows.into_iter().map(|row| {
             let pair = row.into_pair().map_err(RowFailure::Row)?;
             let key = self.key(&pair.0);
-            encode(&key, &pair.1).map(|json| (key, json)).map_err(|error| RowFailure::Value(pair, error))
+            encode_value(&key, &pair.1)
+                .map(|json| (key, json))
+                .map_err(|error| RowFailure::Value(pair, error))
         });
-        self.clerk.load(encoded).await.map_err(|failure| self.decoded(failure))
+        self.clerk.load(encoded).await.map_err(|failure| self.decode_load_error(failure))
     }
 
-    fn decoded<E>(&self, failure: LoadError<RowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
+    fn decode_load_error<E>(&self, failure: LoadError<RowFailure<E, (K, V)>>) -> LoadError<E, (K, V)> {
         let LoadError { stored, unstored, in_doubt, cause, later } = failure;
-        // Each of these has been decoded once already, by `encode`.
-        let mut unstored: Vec<_> = unstored.iter().flat_map(|(key, json)| self.pair(key, json)).collect();
+        // Each of these has been decoded once already, by `encode_value`.
+        let mut unstored: Vec<_> =
+            unstored.iter().flat_map(|(key, json)| self.decode_pair(key, json)).collect();
         let mut cause_of = |unencoded| match unencoded {
             RowFailure::Row(error) => LoadCause::Row(error),
             RowFailure::Value(pair, error) => {

@@ -81,26 +81,30 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
     /// The value of `key`.
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.key(key);
-        found(&key, self.clerk.get(&key).await?.as_ref())
+        decode_if_found(&key, self.clerk.get(&key).await?.as_ref())
     }
 
     /// The value of `key` and its version.
     pub async fn get_versioned(&self, key: &K) -> Result<Option<(V, u64)>> {
         let key = self.key(key);
-        self.clerk.get(&key).await?.map(|found| Ok((decode(&key, &found.value)?, found.version))).transpose()
+        self.clerk
+            .get(&key)
+            .await?
+            .map(|found| Ok((decode_value(&key, &found.value)?, found.version)))
+            .transpose()
     }
 
     /// Stores `value`, and returns its version.
     pub async fn put(&self, key: &K, value: &V) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put(&key, encode(&key, value)?).await?)
+        Ok(self.clerk.put(&key, encode_value(&key, value)?).await?)
     }
 
     /// Stores `value` with a TTL, and returns its version.
     #[doc(alias("put_with_ttl", "setex"))]
     pub async fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<u64> {
         let key = self.key(key);
-        Ok(self.clerk.put_for(&key, encode(&key, value)?, ttl).await?)
+        Ok(self.clerk.put_for(&key, encode_value(&key, value)?, ttl).await?)
     }
 
     /// Removes `key`, and returns whether it existed.
@@ -140,28 +144,28 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMap<K, V> {
         &self.clerk
     }
 
-    fn read_key(&self, key: &Bytes) -> Result<K> {
+    fn decode_key(&self, key: &Bytes) -> Result<K> {
         key.strip_prefix(&self.prefix[..])
             .and_then(K::read_last)
             .ok_or_else(|| TypedError::Key { key: key.clone() })
     }
 
-    fn pair(&self, key: &Bytes, value: &[u8]) -> Result<(K, V)> {
-        Ok((self.read_key(key)?, decode(key, value)?))
+    fn decode_pair(&self, key: &Bytes, value: &[u8]) -> Result<(K, V)> {
+        Ok((self.decode_key(key)?, decode_value(key, value)?))
     }
 }
 
 /// Refuses a value that could not be read back: JSON would store `null` for a NaN or an infinity.
-fn encode<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
+fn encode_value<V: Serialize + DeserializeOwned>(key: &Bytes, value: &V) -> Result<Vec<u8>> {
     let json = value.serialize(finite::FiniteFloatCheck).and_then(|()| serde_json::to_vec(value));
     let json = json.map_err(|source| TypedError::Value { key: key.clone(), source })?;
-    decode::<V>(key, &json).map(|_| json)
+    decode_value::<V>(key, &json).map(|_| json)
 }
 
-fn decode<V: DeserializeOwned>(key: &Bytes, json: &[u8]) -> Result<V> {
+fn decode_value<V: DeserializeOwned>(key: &Bytes, json: &[u8]) -> Result<V> {
     serde_json::from_slice(json).map_err(|source| TypedError::Value { key: key.clone(), source })
 }
 
-fn found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {
-    found.map(|found| decode(key, &found.value)).transpose()
+fn decode_if_found<V: DeserializeOwned>(key: &Bytes, found: Option<&Versioned>) -> Result<Option<V>> {
+    found.map(|found| decode_value(key, &found.value)).transpose()
 }

@@ -8,7 +8,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedMap, found};
+use super::{MapKey, Result, TypedMap, decode_if_found};
 use crate::Snapshot;
 use crate::results::Pairs;
 
@@ -71,7 +71,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedSnapshot<K, V> {
     /// As [`Snapshot::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
-        found(&key, self.snapshot.get(&key).await?.as_ref())
+        decode_if_found(&key, self.snapshot.get(&key).await?.as_ref())
     }
 
     /// As [`Snapshot::range`].
@@ -116,6 +116,6 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedPairs<K, V> {
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let pair = ready!(Pin::new(&mut self.pairs).poll_next(context)?);
-        Poll::Ready(pair.map(|pair| self.map.pair(&pair.key, &pair.value)))
+        Poll::Ready(pair.map(|pair| self.map.decode_pair(&pair.key, &pair.value)))
     }
 }

@@ -9,7 +9,7 @@ use futures_core::Stream;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{MapKey, Result, TypedMap, encode, found};
+use super::{MapKey, Result, TypedMap, decode_if_found, encode_value};
 use crate::{Attempt, Change, Condition, Error, Keys, Mirror, Update};
 
 /// A [`TypedMap`] as one [`Attempt`] reads and writes it.
@@ -70,31 +70,31 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedAttempt<K, V> {
     /// As [`Attempt::get`].
     pub async fn get(&self, key: &K) -> Result<Option<V>> {
         let key = self.map.key(key);
-        found(&key, self.attempt.get(&key).await?.as_ref())
+        decode_if_found(&key, self.attempt.get(&key).await?.as_ref())
     }
 
     /// As [`Attempt::range`].
     pub async fn range(&self, range: impl RangeBounds<K>) -> Result<Vec<(K, V)>> {
         let pairs = self.attempt.range(self.map.keys(range)).await?;
-        pairs.iter().map(|pair| self.map.pair(&pair.key, &pair.value)).collect()
+        pairs.iter().map(|pair| self.map.decode_pair(&pair.key, &pair.value)).collect()
     }
 
     /// As [`Attempt::put`].
     pub fn put(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
-        encode(&key, value).map(|json| self.attempt.put(&key, json))
+        encode_value(&key, value).map(|json| self.attempt.put(&key, json))
     }
 
     /// As [`Attempt::put_for`].
     pub fn put_for(&self, key: &K, value: &V, ttl: Duration) -> Result<()> {
         let key = self.map.key(key);
-        encode(&key, value).map(|json| self.attempt.put_for(&key, json, ttl))
+        encode_value(&key, value).map(|json| self.attempt.put_for(&key, json, ttl))
     }
 
     /// As [`Attempt::replace`].
     pub fn replace(&self, key: &K, value: &V) -> Result<()> {
         let key = self.map.key(key);
-        encode(&key, value).map(|json| self.attempt.replace(&key, json))
+        encode_value(&key, value).map(|json| self.attempt.replace(&key, json))
     }
 
     /// As [`Attempt::touch`].
@@ -128,7 +128,7 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
     pub fn get(&self, key: &K) -> Result<Option<V>> {
         self.map.clerk.check_usable()?;
         let key = self.map.key(key);
-        found(&key, self.mirror.view().get(&key))
+        decode_if_found(&key, self.mirror.view().get(&key))
     }
 
     /// The pairs of a range, all at one log index. Sends no request.
@@ -137,18 +137,18 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> TypedMirror<K, V> {
         self.mirror
             .view()
             .range(self.map.keys(range))
-            .map(|(key, found)| self.map.pair(key, &found.value))
+            .map(|(key, found)| self.map.decode_pair(key, &found.value))
             .collect()
     }
 
     /// As [`Mirror::changed`]. A pair that does not match the types yields its own error, and does not hide the other changes.
     pub async fn changed(&mut self) -> Result<Vec<Result<TypedChange<K, V>>>, Error> {
-        self.mirror.changed().await.map(|update| self.typed(update))
+        self.mirror.changed().await.map(|update| self.decode_update(update))
     }
 
-    fn typed(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
+    fn decode_update(&self, update: Update) -> Vec<Result<TypedChange<K, V>>> {
         let typed = |Change { key, now, .. }| {
-            Ok(TypedChange { key: self.map.read_key(&key)?, now: found(&key, now.as_ref())? })
+            Ok(TypedChange { key: self.map.decode_key(&key)?, now: decode_if_found(&key, now.as_ref())? })
         };
         update.changes.into_iter().map(typed).collect()
     }
@@ -164,6 +164,6 @@ impl<K: MapKey, V: Serialize + DeserializeOwned> Stream for TypedMirror<K, V> {
     type Item = Result<Vec<Result<TypedChange<K, V>>>, Error>;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        Pin::new(&mut self.mirror).poll_next(context).map_ok(|update| self.typed(update))
+        Pin::new(&mut self.mirror).poll_next(context).map_ok(|update| self.decode_update(update))
     }
 }

@@ -70,13 +70,13 @@ impl Request {
     pub fn approximate_len(&self) -> usize {
         64 + match &self.body {
             Ask::Write(Write { command, .. }) => command.key().len() + command.value_len(),
-            Ask::WriteBatch(batch) => batch.bytes(),
+            Ask::WriteBatch(batch) => batch.encoded_bytes(),
             Ask::Read(query)
             | Ask::Stale(query)
             | Ask::ReadAt { query, .. }
             | Ask::ReadAtLeader { query, .. } => query.memory(),
             Ask::Turn(request) => request.memory(),
-            Ask::Transact(Transact { transaction, .. }) => transaction.memory(),
+            Ask::Transact(Transact { transaction, .. }) => transaction.memory_bytes(),
             Ask::Open
             | Ask::Close { .. }
             | Ask::Status
@@ -249,8 +249,8 @@ impl Query {
             Self::Get { key } => key.len(),
             // Each has three keys at most.
             Self::Scan(_) | Self::WatchRequest(_) | Self::Entry { .. } | Self::Len => 3 * self.longest_key(),
-            Self::Select(select) => select.memory(),
-            Self::Snapshot(request) => request.memory(),
+            Self::Select(select) => select.memory_bytes(),
+            Self::Snapshot(request) => request.memory_bytes(),
         }
     }
 }

@@ -245,14 +245,14 @@ fn extension() -> Extension {
 fn write_batches() {
     let commands = [Command::Put { key: "k".into(), value: "v".into() }, Command::Delete { key: "d".into() }];
     let first = RequestId { session: SessionId(7), sequence: 2, acked_below: 1 };
-    let batch = crate::kv::WriteBatch::of(first, &commands).expect("two commands");
+    let batch = crate::kv::WriteBatch::from_commands(first, &commands).expect("two commands");
     check_request(Ask::WriteBatch(batch), "05120702010800016b0176020164");
     let results = vec![(Index(8), Reply::Put { version: 8 }), (Index(9), Reply::Delete { existed: true })];
     check_response(Ok(Answer::WrittenBatch(results)), "05001302080008090201");
 
     use crate::kv::{AbortReason, Aborted, Transacted, Transaction};
     let transactions = [Transaction::new().add("n", 1), Transaction::new()];
-    let batch = crate::kv::WriteBatch::of_transactions(first, &transactions).expect("two transactions");
+    let batch = crate::kv::WriteBatch::from_transactions(first, &transactions).expect("two transactions");
     check_request(Ask::WriteBatch(batch), "05120702010b04000103016e0200040000");
     let done = Ok(Transacted::Done { version: 8, number: 1 });
     let results = vec![(Index(8), done), (Index(9), Err(Aborted { step: 2, why: AbortReason::Overflow }))];

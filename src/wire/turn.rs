@@ -36,7 +36,7 @@ pub struct Cover {
 impl Cover {
     /// Its approximate size in memory, in bytes.
     pub fn memory(&self) -> usize {
-        let keys = self.keys.iter().map(|key| key.0.len()).chain(self.ranges.iter().map(Keys::length));
+        let keys = self.keys.iter().map(|key| key.0.len()).chain(self.ranges.iter().map(Keys::bounds_length));
         keys.map(|bytes| 64 + bytes).sum()
     }
 }
@@ -70,7 +70,7 @@ impl TurnRequest {
     pub fn memory(&self) -> usize {
         match self {
             Self::Take { cover, .. } => cover.memory(),
-            Self::Commit { transact, .. } => transact.transaction.memory(),
+            Self::Commit { transact, .. } => transact.transaction.memory_bytes(),
             Self::End(_) => 0,
         }
     }

@@ -56,7 +56,7 @@ fn idle_sessions_use_little_heap_and_snapshot_images_copy_none_of_them() {
     let rested = each();
 
     // All have been through the expiry queue, and stand in it in another order of use.
-    while map.next_expiry() < Some(LogTime(3_602_000)) {
+    while map.next_session_expiry() < Some(LogTime(3_602_000)) {
         apply(&mut map, 3_601_999, Request::Tick);
     }
     let queued = each();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
-use crate::clerk::writes::written;
+use crate::clerk::writes::into_written;
 use crate::clerk::{Clerk, ForgetOnDrop, Reads};
 use crate::kv::{AbortReason, Aborted, COUNTED_MAX, Command, Keys, Pair, Prefixed, Scan, Transaction};
 
@@ -44,7 +44,9 @@ impl Clerk {
             let page = clerk.scan(scan.clone()).await?;
             let Some((first, last)) = page.pairs.first().zip(page.pairs.last()) else { return Ok(()) };
             match clerk
-                .done(Transaction::new().clear(Keys::range(first.key.clone()..=last.key.clone())))
+                .commit_unconditional(
+                    Transaction::new().clear(Keys::range(first.key.clone()..=last.key.clone())),
+                )
                 .await
             {
                 Ok((_, count)) => *removed += count.unsigned_abs(),
@@ -56,7 +58,7 @@ impl Clerk {
                 // A transaction holds one key and one value, so the two bounds of a range may be too long for it.
                 Err(Error::TooLarge(_)) => {
                     for pairs in page.pairs.chunks(DELETES_IN_FLIGHT_MAX) {
-                        clerk.delete_each(pairs, removed).await?;
+                        clerk.delete_concurrently(pairs, removed).await?;
                     }
                 }
                 Err(error) => return Err(error),
@@ -66,17 +68,17 @@ impl Clerk {
     }
 
     /// Deletes the keys concurrently. Of several errors, one that leaves an outcome unknown is returned.
-    async fn delete_each(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
+    async fn delete_concurrently(&self, pairs: &[Pair], removed: &mut u64) -> Result<()> {
         let begin = |pair: &Pair| {
             let call = self.begin_write(Command::Delete { key: pair.key.clone() })?;
             Ok((ForgetOnDrop { shared: &self.shared, id: Some(call.0) }, call))
         };
         let (without_retry, mut failed) = (self.resolving(Duration::ZERO), None);
         for (guard, call) in pairs.iter().map(begin).collect::<Result<Vec<_>>>()? {
-            guard.keep();
+            guard.disarm();
             // After one timeout, each further delete would wait out its own.
             let clerk = if failed.is_some() { &without_retry } else { self };
-            match clerk.finish_write(call).await.and_then(written).and_then(|written| written.delete()) {
+            match clerk.finish_write(call).await.and_then(into_written).and_then(|written| written.delete()) {
                 Ok(existed) => *removed += u64::from(existed),
                 Err(error) => failed = failed.filter(Error::is_in_doubt).or(Some(error)),
             }

@@ -144,11 +144,11 @@ impl Clerk {
     {
         let (mut rows, mut load) = (rows.into_iter(), BulkLoad::new(self));
         loop {
-            let filled = load.fill(&mut rows);
-            let stored = load.store(matches!(filled, Ok(FillOutcome::Full))).await;
+            let filled = load.fill_queue(&mut rows);
+            let stored = load.store_queue(matches!(filled, Ok(FillOutcome::Full))).await;
             match (stored, filled) {
-                (Err(error), filled) => return Err(load.failed(LoadCause::Map(error), filled.err())),
-                (Ok(()), Err(error)) => return Err(load.failed(LoadCause::Row(error), None)),
+                (Err(error), filled) => return Err(load.into_error(LoadCause::Map(error), filled.err())),
+                (Ok(()), Err(error)) => return Err(load.into_error(LoadCause::Row(error), None)),
                 (Ok(()), Ok(FillOutcome::Ended)) => return Ok(load.stored),
                 (Ok(()), Ok(FillOutcome::Full)) => {}
             }
@@ -167,7 +167,7 @@ struct BulkLoad {
     clerk: Clerk,
     /// The pairs that were taken and are not stored yet.
     queue: VecDeque<(Bytes, Bytes)>,
-    /// Their bytes, as [`length`] counts them.
+    /// Their bytes, as [`encoded_put_bytes`] counts them.
     queued_bytes: usize,
     /// What is left of the current block.
     block: BytesMut,
@@ -198,19 +198,19 @@ impl BulkLoad {
         self.queue.len() >= PARTS_MAX || self.queued_bytes >= self.budget
     }
 
-    fn fill<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<FillOutcome, R::Error>
+    fn fill_queue<R>(&mut self, rows: &mut impl Iterator<Item = R>) -> Result<FillOutcome, R::Error>
     where
         R: Row<Key: AsRef<[u8]>, Value: AsRef<[u8]>>,
     {
         while !self.is_full() {
             let Some(row) = rows.next() else { return Ok(FillOutcome::Ended) };
             let (key, value) = row.into_pair()?;
-            self.push(key.as_ref(), value.as_ref());
+            self.queue_pair(key.as_ref(), value.as_ref());
         }
         Ok(FillOutcome::Full)
     }
 
-    fn push(&mut self, key: &[u8], value: &[u8]) {
+    fn queue_pair(&mut self, key: &[u8], value: &[u8]) {
         if self.block.capacity() < key.len() + value.len() {
             self.block = BytesMut::with_capacity(BLOCK_BYTES.max(key.len() + value.len()));
         }
@@ -219,14 +219,18 @@ impl BulkLoad {
             self.block.split().freeze()
         });
         let pair = pair.into();
-        self.queued_bytes += length(&pair);
+        self.queued_bytes += encoded_put_bytes(&pair);
         self.queue.push_back(pair);
     }
 
     /// Stores all pairs of the queue. If more follow, those that do not fill a transaction wait for them.
-    async fn store(&mut self, more_follow: bool) -> Result<()> {
+    async fn store_queue(&mut self, more_follow: bool) -> Result<()> {
         while if more_follow { self.is_full() } else { !self.queue.is_empty() } {
-            if self.has_transactions { self.commit_next().await? } else { self.put_singly().await? }
+            if self.has_transactions {
+                self.commit_next().await?
+            } else {
+                self.put_without_transaction().await?
+            }
         }
         Ok(())
     }
@@ -235,16 +239,16 @@ impl BulkLoad {
     async fn commit_next(&mut self) -> Result<()> {
         let (mut count, mut bytes) = (0, 0);
         for pair in &self.queue {
-            if count > 0 && bytes + length(pair) > self.budget {
+            if count > 0 && bytes + encoded_put_bytes(pair) > self.budget {
                 break;
             }
-            (count, bytes) = (count + 1, bytes + length(pair));
+            (count, bytes) = (count + 1, bytes + encoded_put_bytes(pair));
         }
         let puts = self.queue.iter().take(count).cloned();
         let puts = puts.map(|(key, value)| Step::Put { key, value, ttl_ms: None });
-        match self.clerk.apply(Transaction::of(puts.collect())).await {
+        match self.clerk.apply(Transaction::from_steps(puts.collect())).await {
             Ok(_) => {
-                self.advance(count);
+                self.mark_stored(count);
                 self.budget = TRANSACTION_BYTES.min(self.budget + self.budget.div_ceil(8));
             }
             Err(Error::Unsupported(_)) => self.has_transactions = false,
@@ -263,12 +267,12 @@ impl BulkLoad {
     }
 
     /// Stores the queue by independent puts, of which later ones may succeed after one has failed.
-    async fn put_singly(&mut self) -> Result<()> {
+    async fn put_without_transaction(&mut self) -> Result<()> {
         let Err(failure) = self.clerk.put_many(self.queue.clone()).await else {
-            self.advance(self.queue.len());
+            self.mark_stored(self.queue.len());
             return Ok(());
         };
-        self.advance(failure.failed);
+        self.mark_stored(failure.failed);
         let rest = failure.results.get(failure.failed..).unwrap_or_default();
         let may_be_stored = |result: &Result<u64>| result.as_ref().err().is_none_or(Error::is_in_doubt);
         self.in_doubt = rest.iter().rposition(may_be_stored).map_or(0, |last| last + 1);
@@ -276,16 +280,16 @@ impl BulkLoad {
     }
 
     /// The first `count` pairs of the queue are stored.
-    fn advance(&mut self, count: usize) {
-        self.queued_bytes -= self.queue.drain(..count).map(|pair| length(&pair)).sum::<usize>();
+    fn mark_stored(&mut self, count: usize) {
+        self.queued_bytes -= self.queue.drain(..count).map(|pair| encoded_put_bytes(&pair)).sum::<usize>();
         self.stored += count as u64;
     }
 
-    fn failed<E>(self, cause: LoadCause<E>, later: Option<E>) -> LoadError<E> {
+    fn into_error<E>(self, cause: LoadCause<E>, later: Option<E>) -> LoadError<E> {
         LoadError { stored: self.stored, unstored: self.queue.into(), in_doubt: self.in_doubt, cause, later }
     }
 }
 
-fn length((key, value): &(Bytes, Bytes)) -> usize {
+fn encoded_put_bytes((key, value): &(Bytes, Bytes)) -> usize {
     key.len() + value.len() + PUT_OVERHEAD_BYTES
 }

@@ -9,7 +9,7 @@ use tokio::sync::oneshot;
 
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::{CallId, CallOutcome};
-use crate::clerk::writes::written;
+use crate::clerk::writes::into_written;
 use crate::clerk::{Clerk, ForgetOnDrop, copy};
 
 /// Limits on the puts of one call that are in flight: their number, and their bytes. Half of the window is left to other callers.
@@ -100,10 +100,10 @@ impl Clerk {
             let Some(oldest) = in_flight.pop_front() else { break };
             let result = match oldest.call {
                 Ok((guard, call)) => {
-                    guard.keep();
+                    guard.disarm();
                     // After one timeout, each further put would wait out its own.
                     let clerk = if failed.is_some() { &without_retry } else { self };
-                    clerk.finish_write(call).await.and_then(written).and_then(|written| written.put())
+                    clerk.finish_write(call).await.and_then(into_written).and_then(|written| written.put())
                 }
                 Err(error) => Err(error),
             };

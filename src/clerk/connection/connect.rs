@@ -39,7 +39,7 @@ pub enum ConnectError {
 
 impl ConnectOptions {
     /// An endpoint whose connections are not shared with other clients.
-    pub(crate) fn endpoint(&self, servers: &[Address]) -> Result<ClientEndpoint, ConnectError> {
+    pub(crate) fn new_endpoint(&self, servers: &[Address]) -> Result<ClientEndpoint, ConnectError> {
         let identity = self.identity_for(servers)?;
         Ok(ClientEndpoint::new(identity, raftmap_net::Limits::default(), &Handle::current())?)
     }
@@ -106,7 +106,7 @@ impl Clerk {
     /// # Panics
     /// As [`connect`](Self::connect).
     pub fn connect_by_name(servers: &[Address], options: &ConnectOptions) -> Result<Self, ConnectError> {
-        let connector = Connector::shared(options.identity_for(servers)?)?;
+        let connector = Connector::shared_for_identity(options.identity_for(servers)?)?;
         let servers = servers.iter().cloned().map(ServerAddress::Remote).collect();
         Ok(Self::new(servers, connector))
     }
@@ -140,7 +140,7 @@ impl Clerk {
         cluster_id: ClusterUuid,
     ) -> Result<Self, ConnectError> {
         let clerk = Self::connect_by_name(servers, options)?;
-        clerk.shared.act(|state, _| state.machine.pin(cluster_id));
+        clerk.shared.apply_input(|state, _| state.machine.pin_cluster(cluster_id));
         Ok(clerk)
     }
 }

@@ -30,7 +30,7 @@ pub(crate) struct LocalNodeConnection {
 }
 
 impl LocalNodeConnection {
-    pub(crate) async fn ask(&mut self, body: Ask) -> Result<Answer> {
+    pub(crate) async fn request(&mut self, body: Ask) -> Result<Answer> {
         self.last_request_id += 1;
         let (end, mut request) =
             (Countdown::start(self.deadline), Some(Request { id: self.last_request_id, body }));
@@ -40,11 +40,13 @@ impl LocalNodeConnection {
             {
                 return Err(Error::Stopped);
             }
-            match tokio::time::timeout(PROBE_AFTER.min(end.left()), self.responses.recv()).await {
+            match tokio::time::timeout(PROBE_AFTER.min(end.remaining()), self.responses.recv()).await {
                 Ok(Some(response)) if response.id == self.last_request_id => return Ok(response.body?),
                 Ok(Some(_probed)) => {}
                 Ok(None) => return Err(Error::Stopped),
-                Err(_) if end.left().is_zero() => return Err(Error::NoAnswer { deadline: self.deadline }),
+                Err(_) if end.remaining().is_zero() => {
+                    return Err(Error::NoAnswer { deadline: self.deadline });
+                }
                 Err(_) => request = Some(Request { id: PROBE_ID, body: Ask::Quota }),
             }
         }
@@ -53,8 +55,8 @@ impl LocalNodeConnection {
 
 impl Clerk {
     /// A new connection to this client's in-process node, if it has one.
-    pub(crate) fn own_node(&self) -> Option<LocalNodeConnection> {
-        let first = self.shared.act(|state, _| state.links.first().cloned().flatten());
+    pub(crate) fn connect_to_local_node(&self) -> Option<LocalNodeConnection> {
+        let first = self.shared.apply_input(|state, _| state.links.first().cloned().flatten());
         let Connection { link: Link::Local(node), .. } = first? else { return None };
         let (sender, responses) = mpsc::unbounded_channel();
         Some(LocalNodeConnection {
@@ -67,7 +69,7 @@ impl Clerk {
 
     /// The servers on the network that this client knows, and the endpoint with which it connects to them. A private map has none.
     pub(crate) fn remote_servers(&self) -> (Vec<Address>, Option<ClientEndpoint>) {
-        let servers = self.shared.act(|state, _| {
+        let servers = self.shared.apply_input(|state, _| {
             (0..SERVERS_MAX).filter_map(|server| state.machine.address(ServerId(server)).cloned()).collect()
         });
         (servers, self.shared.connector.endpoint())

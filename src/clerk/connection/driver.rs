@@ -95,7 +95,7 @@ impl ClientCore {
             runtime,
             is_closed: AtomicBool::new(false),
             closing: Notify::new(),
-            origin: ProcessOrigin::here(),
+            origin: ProcessOrigin::current_process(),
             stand_in: OnceLock::new(),
             borrower: LentMapReader::default(),
             replica: OnceLock::new(),
@@ -105,48 +105,55 @@ impl ClientCore {
     }
 
     /// Attaches the in-process node as the client's first server.
-    pub(in crate::clerk) fn attach(self: &Arc<Self>, local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>) {
+    pub(in crate::clerk) fn attach_local_node(
+        self: &Arc<Self>,
+        local: impl FnOnce(LinkEvents) -> Arc<dyn LocalServer>,
+    ) {
         let (shared, server, generation) = (Arc::downgrade(self), ServerId(0), 0);
         let link = Link::Local(local(LinkEvents { shared, server, generation }));
-        self.act(|state, now| state.connected(now, server, Connection { link, generation }));
+        self.apply_input(|state, now| state.on_connected(now, server, Connection { link, generation }));
     }
 
     /// Applies one input to the state machine, and carries out its outputs.
-    pub(in crate::clerk) fn act<T>(
+    pub(in crate::clerk) fn apply_input<T>(
         self: &Arc<Self>,
         input: impl FnOnce(&mut DriverState, Duration) -> T,
     ) -> T {
         let mut state = self.lock();
-        self.borrower.report(&mut state.machine);
+        self.borrower.report_reads_to(&mut state.machine);
         let result = input(&mut state, self.now());
-        self.borrower.update(&state.machine);
-        let work = state.collect();
+        self.borrower.copy_read_floor_from(&state.machine);
+        let work = state.collect_io();
         drop(state);
-        self.carry_out(work);
+        self.perform_io(work);
         result
     }
 
-    /// As [`act`](Self::act), for the start of a call without a deadline: a blocking caller may also run the replica.
-    pub(in crate::clerk) fn act_and_serve(self: &Arc<Self>, input: impl FnOnce(&mut DriverState, Duration)) {
-        let Some(replica) = self.replica.get().filter(|_| inline::take_permission()).and_then(Weak::upgrade)
+    /// As [`apply_input`](Self::apply_input), for the start of a call without a deadline: a blocking caller may also run the replica.
+    pub(in crate::clerk) fn apply_input_and_run_replica(
+        self: &Arc<Self>,
+        input: impl FnOnce(&mut DriverState, Duration),
+    ) {
+        let Some(replica) =
+            self.replica.get().filter(|_| inline::take_block_permission()).and_then(Weak::upgrade)
         else {
-            return self.act(input);
+            return self.apply_input(input);
         };
         let mut input = Some(input);
-        replica.run_after(&mut || input.take().into_iter().for_each(|input| self.act(input)));
+        replica.submit_and_serve(&mut || input.take().into_iter().for_each(|input| self.apply_input(input)));
     }
 
-    /// Applies `read` to the map that the in-process node has lent: see [`LentMapReader::read`].
+    /// Applies `read` to the map that the in-process node has lent: see [`LentMapReader::read_if_fresh`].
     pub(in crate::clerk) fn read_lent<T>(
         &self,
         reads: Reads,
         bound: Option<u64>,
         read: impl FnOnce(&Arc<Loan>) -> Option<T>,
     ) -> Option<T> {
-        self.borrower.read(reads, bound, || self.now(), read)
+        self.borrower.read_if_fresh(reads, bound, || self.now(), read)
     }
 
-    fn carry_out(self: &Arc<Self>, work: PendingIo) {
+    fn perform_io(self: &Arc<Self>, work: PendingIo) {
         if work.rearm {
             self.timer.notify_one();
         }
@@ -178,12 +185,12 @@ impl ClientCore {
         };
         match handed {
             SendOutcome::Sent => {}
-            SendOutcome::Busy => {
-                self.act(|state, now| ids.for_each(|id| state.machine.unsent(now, id, UnsentReason::NoRoom)))
-            }
-            SendOutcome::Gone => self.act(|state, now| {
-                ids.for_each(|id| state.machine.unsent(now, id, UnsentReason::NoLink));
-                state.link_lost(now, server, generation);
+            SendOutcome::Busy => self.apply_input(|state, now| {
+                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentReason::NoRoom))
+            }),
+            SendOutcome::Gone => self.apply_input(|state, now| {
+                ids.for_each(|id| state.machine.on_request_unsent(now, id, UnsentReason::NoLink));
+                state.on_link_lost(now, server, generation);
             }),
         }
     }
@@ -196,38 +203,38 @@ impl ClientCore {
             let link = connector.connect_by_name(&address, timeout, events).await;
             let Some(shared) = weak.upgrade() else { return };
             match link {
-                Ok((link, found_at)) => shared.act(|state, now| {
-                    state.machine.found_at(server, found_at);
-                    state.connected(now, server, Connection { link, generation });
+                Ok((link, found_at)) => shared.apply_input(|state, now| {
+                    state.machine.set_resolved_address(server, found_at);
+                    state.on_connected(now, server, Connection { link, generation });
                 }),
                 Err(error) => {
                     tracing::debug!(%address, error = error.why, "cannot connect");
-                    shared.act(|state, now| state.machine.connect_failed(now, server, error));
+                    shared.apply_input(|state, now| state.machine.on_connect_failed(now, server, error));
                 }
             }
         });
     }
 
-    pub(in crate::clerk) fn forget(self: &Arc<Self>, id: CallId) {
-        self.act(|state, now| {
+    pub(in crate::clerk) fn forget_call(self: &Arc<Self>, id: CallId) {
+        self.apply_input(|state, now| {
             state.callers.remove(&id);
-            state.machine.forget(now, id);
+            state.machine.forget_call(now, id);
         });
     }
 
     /// Refuses new calls, and ends those that have had no effect.
-    pub(in crate::clerk) fn refuse_calls(self: &Arc<Self>) {
-        self.act(|state, now| {
+    pub(in crate::clerk) fn refuse_new_calls(self: &Arc<Self>) {
+        self.apply_input(|state, now| {
             self.is_closed.store(true, Ordering::Release);
-            state.machine.stop_calls(now);
+            state.machine.end_calls_without_effect(now);
         });
         self.closing.notify_waiters();
     }
 
     /// Ends all calls, the connections and the timer.
     pub(in crate::clerk) fn close(self: &Arc<Self>) {
-        self.refuse_calls();
-        let links = self.act(|state, _| {
+        self.refuse_new_calls();
+        let links = self.apply_input(|state, _| {
             state.is_shut_down = true;
             std::mem::take(&mut state.links)
         });
@@ -242,7 +249,7 @@ impl ClientCore {
     }
 
     /// Returns once new calls are refused.
-    pub(in crate::clerk) async fn closed(&self) {
+    pub(in crate::clerk) async fn wait_closed(&self) {
         let closing = self.closing.notified();
         if !self.is_closed() {
             closing.await;
@@ -250,8 +257,8 @@ impl ClientCore {
     }
 
     /// Whether no server can be asked any more: all are permanently gone, or the client is closed.
-    pub(in crate::clerk) fn has_nobody(&self) -> bool {
-        self.is_closed() || self.origin.is_forked() || self.lock().machine.has_nobody()
+    pub(in crate::clerk) fn has_no_server_left(&self) -> bool {
+        self.is_closed() || self.origin.is_forked() || self.lock().machine.has_no_server_left()
     }
 
     /// Whether every server has refused this client's identity, or belongs to another cluster than the pinned one.
@@ -269,12 +276,12 @@ impl ClientCore {
 
     /// Ignores poisoning: the state machine changes in whole steps, so a panic elsewhere leaves it consistent.
     fn lock(&self) -> MutexGuard<'_, DriverState> {
-        let state = if self.origin.is_forked() { self.stand_in() } else { &self.state };
+        let state = if self.origin.is_forked() { self.forked_child_state() } else { &self.state };
         state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     #[cold]
-    fn stand_in(&self) -> &Mutex<DriverState> {
+    fn forked_child_state(&self) -> &Mutex<DriverState> {
         self.stand_in.get_or_init(|| {
             let machine = ClientMachine::new(vec![ServerAddress::Local { alias: None }], WINDOW);
             Box::new(Mutex::new(DriverState { is_shut_down: true, ..DriverState::new(machine) }))
@@ -322,7 +329,7 @@ impl DriverState {
         }
     }
 
-    fn collect(&mut self) -> PendingIo {
+    fn collect_io(&mut self) -> PendingIo {
         let mut work = PendingIo {
             connects: Vec::new(),
             sends: SmallVec::new(),
@@ -331,7 +338,7 @@ impl DriverState {
             flusher: None,
         };
         let mut outputs = std::mem::take(&mut self.outputs);
-        self.machine.move_outputs(&mut outputs);
+        self.machine.swap_outputs(&mut outputs);
         if self.is_shut_down {
             self.callers.clear();
             self.unsent.clear();
@@ -340,15 +347,15 @@ impl DriverState {
         for output in outputs.drain(..) {
             match output {
                 Output::Connect(server) => {
-                    let generation = self.draw_generation();
+                    let generation = self.next_connection_generation();
                     let address = self.machine.address(server).cloned();
-                    let timeout = self.machine.handshake(server);
+                    let timeout = self.machine.handshake_timeout(server);
                     let connecting = |address| PendingConnect { server, address, timeout, generation };
                     work.connects.extend(address.map(connecting));
                 }
                 Output::Disconnect(server) => {
                     if let Some(connection) = self.links.get_mut(server.0).and_then(Option::take) {
-                        connection.link.shun();
+                        connection.link.prevent_reuse();
                     }
                 }
                 Output::Send(server, request) => {
@@ -367,8 +374,8 @@ impl DriverState {
             self.callers.clear();
         }
         work.sends = self.take_unsent();
-        work.flusher = self.flushers.due(&self.machine);
-        let wake = self.machine.wake_at();
+        work.flusher = self.flushers.flusher_to_wake(&self.machine);
+        let wake = self.machine.next_tick_at();
         work.rearm = match (wake, self.timer_at) {
             (Some(wake), Some(timer_at)) => wake < timer_at,
             (Some(_), None) => true,
@@ -389,7 +396,7 @@ impl DriverState {
         std::mem::take(&mut self.unsent)
     }
 
-    fn draw_generation(&mut self) -> u64 {
+    fn next_connection_generation(&mut self) -> u64 {
         self.next_generation += 1;
         self.next_generation
     }
@@ -399,46 +406,51 @@ impl DriverState {
     }
 
     /// A server has sent its welcome.
-    pub(in crate::clerk) fn connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
-        self.identify_own_node(now);
+    pub(in crate::clerk) fn on_connected(&mut self, now: Duration, server: ServerId, connection: Connection) {
+        self.identify_local_node(now);
         if self.links.len() <= server.0 {
             self.links.resize_with(server.0 + 1, || None);
         }
         if let Link::Remote(place) = &connection.link {
-            self.machine.greeted(server, place.welcome().node, place.welcome().timing);
+            self.machine.on_welcome(server, place.welcome().node, place.welcome().timing);
         }
         let info = connection.link.info();
         if let Some(slot) = self.links.get_mut(server.0) {
             *slot = Some(connection);
         }
-        self.machine.identify(now, server, info);
+        self.machine.on_server_info(now, server, info);
     }
 
     /// The in-process node sends no notices, so the client polls its cluster id.
-    pub(in crate::clerk) fn identify_own_node(&mut self, now: Duration) {
+    pub(in crate::clerk) fn identify_local_node(&mut self, now: Duration) {
         if let Some(Connection { link: Link::Local(node), .. }) = self.connection(ServerId(0)) {
             let info = node.info();
-            self.machine.identify(now, ServerId(0), info);
+            self.machine.on_server_info(now, ServerId(0), info);
         }
     }
 
-    fn response(&mut self, now: Duration, server: ServerId, generation: u64, response: Response) {
+    fn on_response(&mut self, now: Duration, server: ServerId, generation: u64, response: Response) {
         // An earlier connection may have led to another cluster.
         if self.connection(server).is_some_and(|known| known.generation != generation) {
             return;
         }
-        if !response.proves_session() || !self.machine.own_node_has_id() {
-            self.identify_own_node(now);
+        if !response.proves_session() || !self.machine.local_node_has_cluster_id() {
+            self.identify_local_node(now);
         }
-        self.machine.response(now, server, response);
+        self.machine.on_response(now, server, response);
     }
 
     /// Handles the loss of the connection of `generation` (`None`: there was none). No effect if a newer connection is up.
-    pub(in crate::clerk) fn link_lost(&mut self, now: Duration, server: ServerId, generation: Option<u64>) {
+    pub(in crate::clerk) fn on_link_lost(
+        &mut self,
+        now: Duration,
+        server: ServerId,
+        generation: Option<u64>,
+    ) {
         let Some(slot) = self.links.get_mut(server.0) else { return };
         if slot.as_ref().map(|connection| connection.generation) == generation {
             *slot = None;
-            self.machine.link_down(now, server);
+            self.machine.on_link_down(now, server);
         }
     }
 }
@@ -453,22 +465,22 @@ pub(crate) struct LinkEvents {
 
 impl LinkEvents {
     /// The in-process node has stopped, and has answered every request that it took.
-    pub(crate) fn closed(&self) {
+    pub(crate) fn on_node_stopped(&self) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, now| {
+            shared.apply_input(|state, now| {
                 if state.links.get_mut(self.server.0).and_then(Option::take).is_some() {
-                    state.machine.link_closed(now, self.server);
+                    state.machine.on_link_closed_cleanly(now, self.server);
                 }
             });
         }
     }
 
-    pub(crate) fn responses(&self, responses: impl IntoIterator<Item = Response>) {
+    pub(crate) fn deliver_responses(&self, responses: impl IntoIterator<Item = Response>) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, now| {
+            shared.apply_input(|state, now| {
                 responses
                     .into_iter()
-                    .for_each(|response| state.response(now, self.server, self.generation, response));
+                    .for_each(|response| state.on_response(now, self.server, self.generation, response));
             });
         }
     }
@@ -477,22 +489,22 @@ impl LinkEvents {
 impl ConnectionListener for LinkEvents {
     fn on_response(&self, response: Result<Response, WireError>) {
         match response {
-            Ok(response) => self.responses([response]),
+            Ok(response) => self.deliver_responses([response]),
             Err(error) => tracing::warn!(%error, "cannot decode a response"),
         }
     }
 
     fn on_responses(&self, responses: Vec<Response>) {
-        self.responses(responses);
+        self.deliver_responses(responses);
     }
 
     fn on_cluster_info_changed(&self) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, now| {
-                // If the connection is not registered yet, `connected` reads the notice later.
+            shared.apply_input(|state, now| {
+                // If the connection is not registered yet, `on_connected` reads the notice later.
                 let known = state.connection(self.server).filter(|known| known.generation == self.generation);
                 if let Some(info) = known.map(|known| known.link.info()) {
-                    state.machine.identify(now, self.server, info);
+                    state.machine.on_server_info(now, self.server, info);
                 }
             });
         }
@@ -500,7 +512,7 @@ impl ConnectionListener for LinkEvents {
 
     fn on_closed(&self) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, now| state.link_lost(now, self.server, Some(self.generation)));
+            shared.apply_input(|state, now| state.on_link_lost(now, self.server, Some(self.generation)));
         }
     }
 }
@@ -509,7 +521,9 @@ impl Drop for ClientCore {
     fn drop(&mut self) {
         self.timer.notify_one();
         let state = self.state.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let Some((server, request)) = state.machine.farewell().filter(|_| !state.has_runtime_ended) else {
+        let Some((server, request)) =
+            state.machine.take_close_session_request().filter(|_| !state.has_runtime_ended)
+        else {
             return;
         };
         let Some(Connection { link, .. }) = state.links.get(server.0).cloned().flatten() else { return };
@@ -532,7 +546,7 @@ struct TimerGuard(Weak<ClientCore>);
 impl Drop for TimerGuard {
     fn drop(&mut self) {
         if let Some(shared) = self.0.upgrade() {
-            shared.act(|state, _| state.has_runtime_ended = true);
+            shared.apply_input(|state, _| state.has_runtime_ended = true);
         }
     }
 }
@@ -546,11 +560,11 @@ async fn run_timer(clock: TimerGuard, timer: Arc<Notify>) {
             if state.is_shut_down {
                 return;
             }
-            state.timer_at = state.machine.wake_at();
+            state.timer_at = state.machine.next_tick_at();
             state.timer_at.map(|at| at.saturating_sub(strong.now()))
         };
         if wait == Some(Duration::ZERO) {
-            strong.act(|state, now| state.machine.tick(now));
+            strong.apply_input(|state, now| state.machine.tick(now));
             continue;
         }
         drop(strong);

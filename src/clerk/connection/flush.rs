@@ -37,7 +37,7 @@ impl Drop for FlusherHandle {
 
 impl Flushers {
     /// The task that must be woken for the open batch. Where the node's runtime has ended, the other task stands in.
-    pub(super) fn due(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
+    pub(super) fn flusher_to_wake(&mut self, machine: &ClientMachine) -> Option<Arc<Notify>> {
         let is_in_process = machine.address(machine.unflushed_server()?).is_none();
         let [remote, in_process] = &mut self.0;
         let flusher = in_process.as_mut().filter(|_| is_in_process).or(remote.as_mut())?;
@@ -46,11 +46,11 @@ impl Flushers {
 }
 
 /// Starts the task for one route. Concurrent writes share requests from then on.
-pub(in crate::clerk) fn start(shared: &Arc<ClientCore>, route: FlushRoute, runtime: &Handle) {
+pub(in crate::clerk) fn start_flush_task(shared: &Arc<ClientCore>, route: FlushRoute, runtime: &Handle) {
     let wake = Arc::new(Notify::new());
-    shared.act(|state, _| {
+    shared.apply_input(|state, _| {
         state.flushers.0[route as usize] = Some(FlusherHandle { wake: wake.clone(), is_woken: false });
-        state.machine.use_batches(true);
+        state.machine.set_batching(true);
     });
     runtime.spawn(FlushTask { shared: Arc::downgrade(shared), route }.run(wake));
 }
@@ -68,7 +68,7 @@ impl FlushTask {
             let mut size = 0;
             loop {
                 let Some(shared) = self.shared.upgrade() else { return };
-                if shared.act(|state, _| self.flush_unless_grown(state, &mut size)) {
+                if shared.apply_input(|state, _| self.flush_unless_grown(state, &mut size)) {
                     break;
                 }
                 drop(shared);
@@ -79,11 +79,11 @@ impl FlushTask {
 
     /// Sends the open batch, unless its size has changed, which is then updated. Returns whether nothing is left to send.
     fn flush_unless_grown(&self, state: &mut DriverState, size: &mut usize) -> bool {
-        let before = std::mem::replace(size, state.machine.unflushed());
+        let before = std::mem::replace(size, state.machine.unflushed_writes());
         let is_done = *size == 0 || *size == before;
         if let Some(flusher) = state.flushers.0[self.route as usize].as_mut().filter(|_| is_done) {
             flusher.is_woken = false;
-            state.machine.flush();
+            state.machine.flush_batch();
         }
         is_done
     }
@@ -92,7 +92,7 @@ impl FlushTask {
 impl Drop for FlushTask {
     fn drop(&mut self) {
         if let Some(shared) = self.shared.upgrade() {
-            shared.act(|state, _| state.flushers.0[self.route as usize] = None);
+            shared.apply_input(|state, _| state.flushers.0[self.route as usize] = None);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::panic::RefUnwindSafe;
 /// The replica of a private map.
 pub(crate) trait InlineReplica: Send + Sync + RefUnwindSafe {
     /// Calls `submit`, which sends a request. If the replica is idle, it then serves that request on this thread.
-    fn run_after(&self, submit: &mut dyn FnMut());
+    fn submit_and_serve(&self, submit: &mut dyn FnMut());
 }
 
 thread_local! {
@@ -18,7 +18,7 @@ thread_local! {
 
 /// Runs a blocking call. Only its first request may block the thread: a call with more of them sends them side by side.
 #[inline]
-pub(crate) fn allow<T>(call: impl FnOnce() -> T) -> T {
+pub(crate) fn with_blocking_allowed<T>(call: impl FnOnce() -> T) -> T {
     struct RestoreOnDrop(bool);
     impl Drop for RestoreOnDrop {
         fn drop(&mut self) {
@@ -30,11 +30,11 @@ pub(crate) fn allow<T>(call: impl FnOnce() -> T) -> T {
 }
 
 /// Whether this thread is within a blocking call, and so may read the tables of a lent map itself.
-pub(in crate::clerk) fn has_permission() -> bool {
+pub(in crate::clerk) fn may_block() -> bool {
     MAY_BLOCK.get()
 }
 
 /// Uses up this thread's permission to block.
-pub(super) fn take_permission() -> bool {
+pub(super) fn take_block_permission() -> bool {
     MAY_BLOCK.take()
 }

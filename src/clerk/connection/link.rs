@@ -85,9 +85,9 @@ impl Link {
     }
 
     /// Makes the next connection to this server a new one, with a new welcome: a server that was empty may have caught up since.
-    pub(crate) fn shun(&self) {
+    pub(crate) fn prevent_reuse(&self) {
         if let Self::Remote(slot) = self {
-            slot.shun();
+            slot.prevent_reuse();
         }
     }
 }
@@ -106,7 +106,7 @@ struct ConnectorInner {
 /// The connectors of remote clients, by runtime and identity, for reuse by later clients.
 static SHARED_CONNECTORS: Mutex<Vec<(runtime::Id, Identity, Weak<ConnectorInner>)>> = Mutex::new(Vec::new());
 /// The process that first used [`SHARED_CONNECTORS`].
-static SHARED_CONNECTORS_ORIGIN: LazyLock<ProcessOrigin> = LazyLock::new(ProcessOrigin::here);
+static SHARED_CONNECTORS_ORIGIN: LazyLock<ProcessOrigin> = LazyLock::new(ProcessOrigin::current_process);
 
 impl Connector {
     pub(crate) fn new(endpoint: ClientEndpoint) -> Self {
@@ -123,7 +123,7 @@ impl Connector {
     }
 
     /// The connector for `identity` on the current runtime, shared by all clients that exist at the same time.
-    pub(crate) fn shared(identity: Identity) -> Result<Self, TlsError> {
+    pub(crate) fn shared_for_identity(identity: Identity) -> Result<Self, TlsError> {
         let (runtime, may_be_orphaned) = (Handle::current(), SHARED_CONNECTORS_ORIGIN.is_forked());
         let mut shared = match SHARED_CONNECTORS.try_lock() {
             Ok(shared) => shared,

@@ -50,18 +50,18 @@ impl ConnectionPool {
         listener: impl ConnectionListener,
     ) -> Result<ConnectionSlot, ConnectFailure> {
         let listener: Arc<dyn ConnectionListener> = Arc::new(listener);
-        if let Some(slot) = self.join(address, &listener) {
+        if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
         }
-        let group = self.party(address);
+        let group = self.dial_group_for(address);
         let turn = tokio::time::timeout(timeout, group.lock()).await;
-        if let Some(slot) = self.join(address, &listener) {
+        if let Some(slot) = self.join_open_connection(address, &listener) {
             return Ok(slot);
         }
         let _turn = turn.map_err(|_| ConnectError::Timeout { addr: address, timeout })?;
         let shared = Arc::new(SharedConnection::dial(endpoint, address, timeout).await?);
         // Join before publishing the connection, or other clients could take all slots.
-        let slot = shared.join(&listener);
+        let slot = shared.take_slot(&listener);
         lock(&self.open).entry(address).or_default().push(Arc::downgrade(&shared));
         slot.ok_or_else(|| ConnectFailure {
             why: format!("{address} closed the connection"),
@@ -69,7 +69,7 @@ impl ConnectionPool {
         })
     }
 
-    fn party(&self, address: SocketAddr) -> Arc<DialGroup> {
+    fn dial_group_for(&self, address: SocketAddr) -> Arc<DialGroup> {
         let mut dial_groups = lock(&self.dial_groups);
         dial_groups.retain(|_, group| (1..CLIENTS_PER_CONNECTION_MAX).contains(&group.strong_count()));
         let group = dial_groups.get(&address).and_then(Weak::upgrade).unwrap_or_default();
@@ -77,10 +77,14 @@ impl ConnectionPool {
         group
     }
 
-    fn join(&self, address: SocketAddr, listener: &Arc<dyn ConnectionListener>) -> Option<ConnectionSlot> {
+    fn join_open_connection(
+        &self,
+        address: SocketAddr,
+        listener: &Arc<dyn ConnectionListener>,
+    ) -> Option<ConnectionSlot> {
         let mut all = lock(&self.open);
         let connections = all.get_mut(&address)?;
-        let slot = join_one(connections, listener);
+        let slot = join_first_with_room(connections, listener);
         if connections.is_empty() {
             all.remove(&address);
         }
@@ -100,12 +104,12 @@ impl From<ConnectError> for ConnectFailure {
     }
 }
 
-fn join_one(
+fn join_first_with_room(
     connections: &mut Vec<Weak<SharedConnection>>,
     listener: &Arc<dyn ConnectionListener>,
 ) -> Option<ConnectionSlot> {
     connections.retain(|shared| shared.strong_count() > 0);
-    connections.iter().filter_map(Weak::upgrade).find_map(|shared| shared.join(listener))
+    connections.iter().filter_map(Weak::upgrade).find_map(|shared| shared.take_slot(listener))
 }
 
 #[derive(Debug)]
@@ -132,8 +136,8 @@ impl SharedConnection {
     }
 
     /// `None` if the connection is full or closed.
-    fn join(self: &Arc<Self>, listener: &Arc<dyn ConnectionListener>) -> Option<ConnectionSlot> {
-        let number = lock(&self.slots).add(listener)?;
+    fn take_slot(self: &Arc<Self>, listener: &Arc<dyn ConnectionListener>) -> Option<ConnectionSlot> {
+        let number = lock(&self.slots).assign_slot(listener)?;
         Some(ConnectionSlot { shared: self.clone(), number })
     }
 }
@@ -159,7 +163,7 @@ impl ConnectionSlot {
     }
 
     /// Stops the connection from assigning further slots.
-    pub(in crate::clerk) fn shun(&self) {
+    pub(in crate::clerk) fn prevent_reuse(&self) {
         lock(&self.shared.slots).next = SLOTS_MAX;
     }
 
@@ -214,7 +218,7 @@ impl std::fmt::Debug for SlotTable {
 }
 
 impl SlotTable {
-    fn add(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
+    fn assign_slot(&mut self, listener: &Arc<dyn ConnectionListener>) -> Option<u64> {
         if self.is_closed || self.listeners.len() >= CLIENTS_PER_CONNECTION_MAX || self.next >= SLOTS_MAX {
             return None;
         }
@@ -232,7 +236,7 @@ struct ResponseRouter(Arc<Mutex<SlotTable>>);
 
 impl ResponseRouter {
     /// Gives each client its responses in one call.
-    fn pass_on(&self, mut responses: Vec<Response>) {
+    fn route_responses(&self, mut responses: Vec<Response>) {
         while let Some(first) = responses.first() {
             let slot = first.id >> SLOT_SHIFT;
             let mut own: Vec<_> =
@@ -252,10 +256,10 @@ impl ReplyHandler for ResponseRouter {
             let undecodable = |error: &WireError| tracing::warn!(%error, "cannot decode a response");
             let responses = messages
                 .filter_map(|message| message.and_then(decode_response).inspect_err(undecodable).ok());
-            return self.pass_on(responses.collect());
+            return self.route_responses(responses.collect());
         }
         match decode_response(&payload) {
-            Ok(response) if response.id != UNDECODABLE_REQUEST_ID => self.pass_on(vec![response]),
+            Ok(response) if response.id != UNDECODABLE_REQUEST_ID => self.route_responses(vec![response]),
             // A notice concerns all clients, and any other such message cannot be attributed to one: broadcast both.
             _ => {
                 let notice = Welcome::decode_notice(&payload);
@@ -306,7 +310,7 @@ mod tests {
         }
     }
 
-    fn response(slot: u64, id: u64) -> Bytes {
+    fn encoded_response(slot: u64, id: u64) -> Bytes {
         encode_response(&Response { id: slot << SLOT_SHIFT | id, body: Err(Refusal::Busy) }).unwrap()
     }
 
@@ -316,16 +320,16 @@ mod tests {
         let heard = [(); 3].map(|()| Arc::new(RecordingListener::default()));
         let join = |one: &Arc<RecordingListener>| {
             let listener: Arc<dyn ConnectionListener> = one.clone();
-            lock(&slots).add(&listener)
+            lock(&slots).assign_slot(&listener)
         };
         assert_eq!([join(&heard[0]), join(&heard[1])], [Some(0), Some(1)]);
         let mut replies = ResponseRouter(slots.clone());
-        replies.reply(response(1, 5));
-        replies.reply(response(0, 5));
+        replies.reply(encoded_response(1, 5));
+        replies.reply(encoded_response(0, 5));
         lock(&slots).listeners.remove(&0);
         // Slot 0 is never reused, so its late response reaches no client.
         assert_eq!(join(&heard[2]), Some(2));
-        replies.reply(response(0, 6));
+        replies.reply(encoded_response(0, 6));
         replies.reply(Bytes::from_static(b"\xff"));
         replies.closed("done".into());
         assert_eq!(join(&heard[0]), None, "a closed connection assigns no slot");
@@ -337,10 +341,11 @@ mod tests {
     fn a_shared_connection_assigns_no_slot_when_full_or_out_of_slot_numbers() {
         let mut slots = SlotTable::default();
         let listener: Arc<dyn ConnectionListener> = Arc::new(RecordingListener::default());
-        let taken = (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.add(&listener)).collect::<Vec<_>>();
+        let taken =
+            (0..=CLIENTS_PER_CONNECTION_MAX as u64).map(|_| slots.assign_slot(&listener)).collect::<Vec<_>>();
         assert_eq!(taken.iter().flatten().count(), CLIENTS_PER_CONNECTION_MAX);
         slots.listeners.clear();
         slots.next = SLOTS_MAX;
-        assert_eq!(slots.add(&listener), None);
+        assert_eq!(slots.assign_slot(&listener), None);
     }
 }

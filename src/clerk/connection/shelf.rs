@@ -37,7 +37,7 @@ struct ReadCounterStripe(AtomicU64);
 
 impl LentMapCell {
     /// Replaces the lent map. `None` withdraws it.
-    pub(crate) fn put(&self, lent: Option<LentMap>) {
+    pub(crate) fn set_lent_map(&self, lent: Option<LentMap>) {
         self.loan.store(lent.map(|lent| Arc::new(Loan { lent, since: Instant::now() })));
     }
 
@@ -48,7 +48,7 @@ impl LentMapCell {
     }
 
     /// The number of reads that were served here.
-    pub(crate) fn reads(&self) -> u64 {
+    pub(crate) fn reads_served(&self) -> u64 {
         self.reads.iter().map(|stripe| stripe.0.load(Ordering::Relaxed)).sum()
     }
 
@@ -81,18 +81,18 @@ impl LentMapReader {
     }
 
     /// Tells the state machine what callers have read. Call it under the client's lock, before each input.
-    pub(super) fn report(&self, machine: &mut ClientMachine) {
+    pub(super) fn report_reads_to(&self, machine: &mut ClientMachine) {
         let index = self.unreported.load(Ordering::SeqCst);
         if index > 0 {
-            machine.has_read_lent(Index(index));
+            machine.record_lent_read(Index(index));
             let _raised_meanwhile =
                 self.unreported.compare_exchange(index, 0, Ordering::SeqCst, Ordering::SeqCst);
         }
     }
 
     /// Copies what the state machine knows. Call it under the client's lock, after each input and before any call ends.
-    pub(super) fn update(&self, machine: &ClientMachine) {
-        if !machine.own_node_has_id() {
+    pub(super) fn copy_read_floor_from(&self, machine: &ClientMachine) {
+        if !machine.local_node_has_cluster_id() {
             return;
         }
         let ReadFloor { seen, confirmed } = machine.read_floor();
@@ -117,7 +117,7 @@ impl LentMapReader {
 
     /// Applies `read` to the lent map, if that is as fresh as `reads` requires. `bound`: the count of cluster changes that the
     /// caller belongs to.
-    pub(super) fn read<T>(
+    pub(super) fn read_if_fresh<T>(
         &self,
         reads: Reads,
         bound: Option<u64>,
@@ -128,7 +128,7 @@ impl LentMapReader {
         let confirmed = self.confirmed.load(Ordering::Acquire).checked_sub(1).map(Duration::from_nanos);
         let floor = ReadFloor { seen: Index(self.seen.load(Ordering::Acquire)), confirmed };
         let guard = shelf.loan.load();
-        let loan = guard.as_ref().filter(|loan| loan.lent.serves(reads, floor, now))?;
+        let loan = guard.as_ref().filter(|loan| loan.lent.is_fresh_enough(reads, floor, now))?;
         if shelf.is_closed.load(Ordering::SeqCst) || bound.is_some_and(|bound| bound != changes) {
             return None;
         }

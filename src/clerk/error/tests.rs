@@ -79,14 +79,15 @@ async fn error_messages_match_their_golden_file() {
         Error::ClaimLost { current: 7 },
     ];
     let calls = calls.into_iter().chain(BUSY_MESSAGES.map(|(limit, _)| Error::busy(limit)));
-    let messages =
-        calls.map(|error| error.to_string()).chain(caused().await.into_iter().map(|error| error.to_string()));
+    let messages = calls
+        .map(|error| error.to_string())
+        .chain(errors_with_a_source().await.into_iter().map(|error| error.to_string()));
     expect_test::expect_file!["../../../tests/snapshots/errors.txt"]
         .assert_eq(&messages.map(|line| line + "\n").collect::<String>());
 }
 
 /// An example of each error that has a source.
-async fn caused() -> Vec<Box<dyn AnyError>> {
+async fn errors_with_a_source() -> Vec<Box<dyn AnyError>> {
     let refused = || io::Error::other("the disk is on fire");
     let (op, path) = ("sync", || PathBuf::from("d"));
     let identity = || IdentityError::Io { action: "read", path: path(), source: refused() };
@@ -121,21 +122,21 @@ async fn caused() -> Vec<Box<dyn AnyError>> {
     ]
 }
 
-fn holds_its_cause(error: &dyn AnyError) -> bool {
+fn message_repeats_source(error: &dyn AnyError) -> bool {
     error.to_string().contains(&error.source().unwrap().to_string())
 }
 
 #[tokio::test]
 async fn no_error_message_repeats_the_message_of_its_source() {
-    for error in caused().await {
-        assert!(!holds_its_cause(&*error), "{error}");
+    for error in errors_with_a_source().await {
+        assert!(!message_repeats_source(&*error), "{error}");
         assert_eq!(chain(&*error), format!("{error}: {}", error.source().unwrap()));
     }
 
     #[derive(Debug, thiserror::Error)]
     #[error("planted: {0}")]
     struct Planted(#[source] io::Error);
-    assert!(holds_its_cause(&Planted(io::Error::other("repeated"))));
+    assert!(message_repeats_source(&Planted(io::Error::other("repeated"))));
 }
 
 /// These are all the refusals that a private map's node sends to its client.
@@ -161,7 +162,7 @@ fn error_messages_of_a_private_map_mention_no_cluster_and_no_cli_command() {
     let errors = refusals.into_iter().map(Error::from).chain(own).chain(busy).map(|error| error.to_string());
     let unfinished = crate::clerk::MemberError::Unfinished { waits_for: "the disk".into() }.to_string();
     let doubts = [UnknownCause::Deadline, UnknownCause::Stopped, UnknownCause::RuntimeEnded]
-        .map(|doubt| doubt.why().to_owned());
+        .map(|doubt| doubt.message().to_owned());
     for message in errors.chain([unfinished]).chain(doubts) {
         for word in ["majority", "quorum", "leader", "member", "server", "cluster", "--", "raftmap "] {
             assert!(!message.contains(word), "{message}");

@@ -55,24 +55,30 @@ impl Election {
     /// # Errors
     /// As [`Watch::next`](crate::Watch::next). An outage is not an error.
     pub async fn changed(&mut self) -> Result<Option<Versioned>> {
-        self.change(&Notify::new()).await
+        self.wait_for_change(&Notify::new()).await
     }
 
     /// As [`changed`](Self::changed), but waits at most `timeout` after a first look. Returns whether the holder has changed.
     pub(crate) async fn changed_timeout(&mut self, timeout: Duration) -> Result<bool> {
         let (clerk, must_wait) = (self.clerk.clone(), Notify::new());
-        Ok(clerk.look_then_wait(timeout, &must_wait, self.change(&must_wait)).await?.is_some())
+        Ok(clerk
+            .timeout_after_first_check(timeout, &must_wait, self.wait_for_change(&must_wait))
+            .await?
+            .is_some())
     }
 
     /// Notifies `must_wait` when the holder turns out to be the same.
-    async fn change(&mut self, must_wait: &Notify) -> Result<Option<Versioned>> {
+    async fn wait_for_change(&mut self, must_wait: &Notify) -> Result<Option<Versioned>> {
         loop {
-            match self.next_holder(must_wait).await {
+            match self.wait_for_other_holder(must_wait).await {
                 Ok(holder) => {
                     self.holder.clone_from(&holder);
                     return Ok(holder);
                 }
-                Err(error) if self.clerk.is_final(&error) && !self.clerk.outlives(&error) => {
+                Err(error)
+                    if self.clerk.is_permanent_error(&error)
+                        && !self.clerk.survives_cluster_change(&error) =>
+                {
                     return Err(error);
                 }
                 Err(error) => {
@@ -83,7 +89,7 @@ impl Election {
         }
     }
 
-    async fn next_holder(&self, must_wait: &Notify) -> Result<Option<Versioned>> {
+    async fn wait_for_other_holder(&self, must_wait: &Notify) -> Result<Option<Versioned>> {
         let clerk = self.clerk.with_one_cluster();
         loop {
             // The index comes first, so that no change falls between the read and the watch.
@@ -92,7 +98,7 @@ impl Election {
                 return Ok(holder);
             }
             must_wait.notify_one();
-            clerk.changes_after(Cursor { keys: WaitQueue::of(&self.name).keys(), after }).await?;
+            clerk.wait_for_key_change(Cursor { keys: WaitQueue::for_lock(&self.name).keys(), after }).await?;
         }
     }
 }

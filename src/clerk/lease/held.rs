@@ -8,7 +8,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 use super::keeper::LeaseKeeper;
-use super::queue::{LeasedKey, sure_until};
+use super::queue::{LeasedKey, lease_valid_until};
 use crate::clerk::Clerk;
 use crate::clerk::clock;
 use crate::clerk::error::{Error, Result};
@@ -41,60 +41,60 @@ pub(in crate::clerk) struct HeldKey {
     pub(in crate::clerk) clerk: Clerk,
     pub(in crate::clerk) entry: LeasedKey,
     shared_validity: Arc<SharedValidity>,
-    /// Watches the key, from the first call of [`HeldKey::lost`] on.
+    /// Watches the key, from the first call of [`HeldKey::wait_until_lost`] on.
     watch: ProcessBound<OnceLock<AbortOnDrop>>,
 }
 
 impl SharedValidity {
     /// For a key whose insert was first sent at `sent`.
     pub(super) fn new(sent: Duration, ttl: Duration) -> Self {
-        let validity = Validity { until: sure_until(sent, ttl), has_ended: false };
+        let validity = Validity { until: lease_valid_until(sent, ttl), has_ended: false };
         Self(ProcessBound::new(watch::Sender::new(validity)))
     }
 
     /// Extends the validity of a key that is not gone. A late response never shortens it.
-    pub(super) fn renewed(&self, sent: Duration, ttl: Duration) {
+    pub(super) fn extend_after_renewal(&self, sent: Duration, ttl: Duration) {
         // No wake-up is needed: waiters check again when the previous validity ends.
         self.0.send_if_modified(|validity| {
             if !validity.has_ended {
-                validity.until = validity.until.max(sure_until(sent, ttl));
+                validity.until = validity.until.max(lease_valid_until(sent, ttl));
             }
             false
         });
     }
 
-    pub(super) fn end(&self) {
+    pub(super) fn mark_lost(&self) {
         self.0.send_modify(|validity| validity.has_ended = true);
     }
 
-    fn removed(&self) {
+    fn mark_removed(&self) {
         self.0.send_replace(Validity { until: Duration::ZERO, has_ended: true });
     }
 
-    fn left(&self) -> Duration {
+    fn remaining(&self) -> Duration {
         let Validity { until, has_ended } = *self.0.borrow();
         if has_ended { Duration::ZERO } else { until.saturating_sub(clock::now()) }
     }
 
     /// Whether the key may have expired or was removed, so that a later holder may have stored it again.
-    fn has_run_out(&self) -> bool {
+    fn may_have_expired(&self) -> bool {
         self.0.borrow().until <= clock::now()
     }
 
     /// Marks the key as lost as soon as another client removes or replaces it.
-    async fn watch(self: Arc<Self>, clerk: Clerk, entry: LeasedKey) {
+    async fn watch_for_removal(self: Arc<Self>, clerk: Clerk, entry: LeasedKey) {
         let is_gone = async || {
             let (after, found) = clerk.get_with_index(&entry.key).await?;
             if found.is_none_or(|found| found.version != entry.version) {
                 return Ok(true);
             }
-            clerk.changes_after(Cursor { keys: entry.alone(), after }).await.map(|()| false)
+            clerk.wait_for_key_change(Cursor { keys: entry.single_key_range(), after }).await.map(|()| false)
         };
         loop {
             match is_gone().await {
-                Ok(true) => return self.end(),
+                Ok(true) => return self.mark_lost(),
                 Ok(false) => {}
-                Err(error) if clerk.is_final(&error) => return,
+                Err(error) if clerk.is_permanent_error(&error) => return,
                 Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
             }
         }
@@ -111,54 +111,54 @@ impl HeldKey {
         Self { keeper, clerk, entry, shared_validity, watch: ProcessBound::new(OnceLock::new()) }
     }
 
-    pub(in crate::clerk) fn is_sure(&self) -> bool {
-        !self.left().is_zero()
+    pub(in crate::clerk) fn is_valid(&self) -> bool {
+        !self.valid_for().is_zero()
     }
 
     /// Whether the client has left the cluster that has the key.
-    pub(in crate::clerk) fn is_left_behind(&self) -> bool {
+    pub(in crate::clerk) fn is_in_old_cluster(&self) -> bool {
         self.clerk.cluster_changes() != self.clerk.shared.cluster_changes()
     }
 
     /// How much longer the key is guaranteed to exist.
-    pub(in crate::clerk) fn left(&self) -> Duration {
-        if self.clerk.check_usable().is_err() || self.is_left_behind() {
+    pub(in crate::clerk) fn valid_for(&self) -> Duration {
+        if self.clerk.check_usable().is_err() || self.is_in_old_cluster() {
             Duration::ZERO
         } else {
-            self.shared_validity.left()
+            self.shared_validity.remaining()
         }
     }
 
     /// Stops renewing the key. Returns false if that had stopped already, as it has for all keys of a closed client.
-    pub(super) fn forget(&self) -> bool {
+    pub(super) fn stop_renewing(&self) -> bool {
         if self.clerk.check_usable().is_err() {
             return false;
         }
         let kept = (self.clerk.cluster_changes(), self.entry.clone());
-        self.keeper.kept().remove(&kept).is_some()
+        self.keeper.lock_renewed_keys().remove(&kept).is_some()
     }
 
     /// Returns when the key may be gone.
-    pub(in crate::clerk) async fn lost(&self) {
-        if !self.is_sure() {
+    pub(in crate::clerk) async fn wait_until_lost(&self) {
+        if !self.is_valid() {
             return;
         }
-        let watch = || self.shared_validity.clone().watch(self.clerk.clone(), self.entry.clone());
+        let watch = || self.shared_validity.clone().watch_for_removal(self.clerk.clone(), self.entry.clone());
         self.watch.get_or_init(|| AbortOnDrop(self.keeper.runtime.spawn(watch())));
-        self.expired().await;
+        self.wait_until_expired().await;
     }
 
-    /// As `lost`, without starting a watch. Polls often, because timers do not advance during system suspend.
-    pub(in crate::clerk) async fn expired(&self) {
+    /// As `wait_until_lost`, without starting a watch. Polls often, because timers do not advance during system suspend.
+    pub(in crate::clerk) async fn wait_until_expired(&self) {
         let mut shared_validity = self.shared_validity.0.subscribe();
         loop {
-            let left = self.left();
+            let left = self.valid_for();
             if left.is_zero() {
                 return;
             }
             tokio::select! {
                 _ended = shared_validity.changed() => {}
-                () = self.clerk.shared.closed() => {}
+                () = self.clerk.shared.wait_closed() => {}
                 () = tokio::time::sleep(left.min(self.keeper.ttl / 20).min(CLOCK_CHECK_INTERVAL)) => {}
             }
         }
@@ -168,10 +168,10 @@ impl HeldKey {
     pub(in crate::clerk) async fn release(&self) -> Result<()> {
         self.clerk.check_usable()?;
         let runtime = Handle::try_current().unwrap_or_else(|_| self.keeper.runtime.clone());
-        self.remove_on(&runtime).await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
+        self.spawn_removal(&runtime).await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 
-    fn remove_on(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
+    fn spawn_removal(&self, runtime: &Handle) -> JoinHandle<Result<()>> {
         let (removal, in_flight) = (self.remove(), self.keeper.in_flight.clone().try_read_owned());
         runtime.spawn(async move {
             let removed = removal.await;
@@ -182,23 +182,23 @@ impl HeldKey {
 
     /// Stops renewing the key at once. The future removes it.
     pub(super) fn remove(&self) -> impl Future<Output = Result<()>> + use<> {
-        self.forget();
-        self.shared_validity.end();
+        self.stop_renewing();
+        self.shared_validity.mark_lost();
         let (clerk, entry, shared_validity, ttl) =
             (self.clerk.clone(), self.entry.clone(), self.shared_validity.clone(), self.keeper.ttl);
         async move {
-            let transacted = match clerk.commit(entry.leave()).await {
+            let transacted = match clerk.commit(entry.removal_transaction()).await {
                 Err(Error::Unknown(pending)) => pending.transacted(ttl).await?,
                 transacted => transacted?,
             };
             // A put takes a key over, and clears its TTL. Any other write leaves behind a key that nobody holds.
             if let Transacted::Unmet { current: current @ 1.., .. } = transacted
-                && !shared_validity.has_run_out()
+                && !shared_validity.may_have_expired()
                 && clerk.get_with_ttl([&entry.key]).await?.iter().flatten().any(|found| found.left.is_some())
             {
                 return Err(Error::ClaimLost { current });
             }
-            shared_validity.removed();
+            shared_validity.mark_removed();
             Ok(())
         }
     }
@@ -207,10 +207,10 @@ impl HeldKey {
 impl Drop for HeldKey {
     /// Removes the key in the background. If that request is lost, the key expires.
     fn drop(&mut self) {
-        if self.forget() {
+        if self.stop_renewing() {
             // Nobody waits, so the removal may take as long as it is of any use.
-            self.clerk = self.clerk.with_own_deadline(self.keeper.ttl);
-            drop(self.remove_on(&self.keeper.runtime));
+            self.clerk = self.clerk.with_internal_deadline(self.keeper.ttl);
+            drop(self.spawn_removal(&self.keeper.runtime));
         }
     }
 }

@@ -69,8 +69,9 @@ impl Clerk {
     pub async fn lease(&self, ttl: Duration) -> Result<Lease> {
         check_ttl(ttl)?;
         // An empty transaction, to fail early if this client cannot use locks.
-        let (_, limits) =
-            tokio::try_join!(self.done(Transaction::new()), async { Ok(self.known_limits().await) })?;
+        let (_, limits) = tokio::try_join!(self.commit_unconditional(Transaction::new()), async {
+            Ok(self.cached_limits().await)
+        })?;
         let (clerk, runtime) = (self.with_reads(Reads::Newest), Handle::current());
         let keeper = Arc::new(LeaseKeeper {
             clerk,
@@ -82,24 +83,28 @@ impl Clerk {
             releases: AtomicU64::new(0),
             renewal: ProcessBound::new(OnceLock::new()),
         });
-        keeper.renewal.get_or_init(|| AbortOnDrop(tokio::spawn(renew(Arc::downgrade(&keeper), ttl))));
+        keeper
+            .renewal
+            .get_or_init(|| AbortOnDrop(tokio::spawn(renew_periodically(Arc::downgrade(&keeper), ttl))));
         Ok(Lease { keeper })
     }
 
     /// As [`limits`](Self::limits), but a client asks each cluster only once.
-    pub(super) async fn known_limits(&self) -> Result<Limits> {
+    pub(super) async fn cached_limits(&self) -> Result<Limits> {
         let changes = self.cluster_changes();
-        if let Some((_, limits)) = self.shared.act(|state, _| state.limits).filter(|(of, _)| *of == changes) {
+        if let Some((_, limits)) =
+            self.shared.apply_input(|state, _| state.limits).filter(|(of, _)| *of == changes)
+        {
             return Ok(limits);
         }
         let limits = self.limits().await?;
-        self.shared.act(|state, _| state.limits = Some((changes, limits)));
+        self.shared.apply_input(|state, _| state.limits = Some((changes, limits)));
         Ok(limits)
     }
 
     /// Refuses a key that could be stored, but neither renewed nor released: those transactions name it twice.
     pub(super) fn check_renewable(&self, entry: &LeasedKey, ttl: Duration, limits: &Limits) -> Result<()> {
-        let mut renewal = self.of_lease(entry.renew(Transaction::new(), ttl));
+        let mut renewal = self.mark_lease_if_private(entry.add_renewal(Transaction::new(), ttl));
         renewal.prepend_prefix(&self.prefix);
         let Err(TransactionError::Length { length, limit }) = renewal.check(limits) else { return Ok(()) };
         Err(Error::TooLarge(format!(
@@ -119,23 +124,30 @@ pub(in crate::clerk) fn check_ttl(ttl: Duration) -> Result<()> {
 }
 
 /// Renews often enough to tolerate one failed attempt.
-async fn renew(keeper: Weak<LeaseKeeper>, ttl: Duration) {
+async fn renew_periodically(keeper: Weak<LeaseKeeper>, ttl: Duration) {
     let mut pause = ttl / 4;
     loop {
         tokio::time::sleep(pause).await;
         let Some(keeper) = keeper.upgrade().filter(|keeper| keeper.clerk.check_usable().is_ok()) else {
             return;
         };
-        pause = match keeper.renew().await {
+        pause = match keeper.renew_all_keys().await {
             Ok(()) => ttl / 4,
-            Err(error) if keeper.clerk.outlives(&error) || !keeper.clerk.is_final(&error) => {
+            Err(error)
+                if keeper.clerk.survives_cluster_change(&error)
+                    || !keeper.clerk.is_permanent_error(&error) =>
+            {
                 tracing::debug!(%error, "a lease was not renewed");
                 ttl / 20
             }
             Err(error) => {
                 tracing::warn!(%error, "a lease cannot be renewed: its locks are lost");
-                keeper.in_present_cluster().1.iter().for_each(|(_, shared_validity)| shared_validity.end());
-                keeper.kept().clear();
+                keeper
+                    .keys_in_current_cluster()
+                    .1
+                    .iter()
+                    .for_each(|(_, shared_validity)| shared_validity.mark_lost());
+                keeper.lock_renewed_keys().clear();
                 ttl / 4
             }
         };
@@ -152,9 +164,9 @@ impl Lease {
     pub async fn release_all(&self) -> Result<()> {
         self.keeper.clerk.check_usable()?;
         self.keeper.releases.fetch_add(1, Ordering::Relaxed);
-        self.settled().await;
-        let (clerk, kept) = self.keeper.in_present_cluster();
-        kept.iter().for_each(|(_, shared_validity)| shared_validity.end());
+        self.wait_for_background_writes().await;
+        let (clerk, kept) = self.keeper.keys_in_current_cluster();
+        kept.iter().for_each(|(_, shared_validity)| shared_validity.mark_lost());
         let held = |(entry, shared_validity)| {
             HeldKey::new(self.keeper.clone(), clerk.clone(), entry, shared_validity)
         };
@@ -170,7 +182,7 @@ impl Lease {
     }
 
     /// Waits for the inserts and removals that run in the background.
-    pub(crate) async fn settled(&self) {
+    pub(crate) async fn wait_for_background_writes(&self) {
         if self.keeper.clerk.check_usable().is_ok() {
             drop(self.keeper.in_flight.write().await);
         }
@@ -178,47 +190,49 @@ impl Lease {
 }
 
 impl LeaseKeeper {
-    pub(in crate::clerk) fn releases(&self) -> u64 {
+    pub(in crate::clerk) fn release_all_count(&self) -> u64 {
         self.releases.load(Ordering::Relaxed)
     }
 
     /// Inserts a key at the end of a lock's queue if `condition` is met, and starts renewing it.
-    pub(in crate::clerk) async fn insert(
+    pub(in crate::clerk) async fn join_queue(
         self: &Arc<Self>,
         queue: &WaitQueue,
         value: &[u8],
         condition: Option<Condition>,
     ) -> Result<Option<HeldKey>> {
-        let (insert, queue) =
-            (condition.into_iter().fold(queue.join(value, self.ttl), Transaction::when), queue.clone());
-        self.store(insert, move |version| queue.place(version)).await
+        let (insert, queue) = (
+            condition.into_iter().fold(queue.join_transaction(value, self.ttl), Transaction::when),
+            queue.clone(),
+        );
+        self.store_and_renew(insert, move |version| queue.entry_at_version(version)).await
     }
 
     /// Commits `insert`, and starts renewing the key that it stores. `entry` names that key, given the commit's version. `None`:
     /// a condition was not met.
-    pub(in crate::clerk) async fn store(
+    pub(in crate::clerk) async fn store_and_renew(
         self: &Arc<Self>,
         insert: Transaction,
         entry: impl Fn(u64) -> LeasedKey + Send + 'static,
     ) -> Result<Option<HeldKey>> {
         self.clerk.check_usable()?;
         self.clerk.check_renewable(&entry(u64::MAX), self.ttl, &self.limits)?;
-        if self.kept().len() >= KEYS_MAX {
+        if self.lock_renewed_keys().len() >= KEYS_MAX {
             return Err(Error::TooLarge(format!("a lease keeps {KEYS_MAX} locks at most, make another one")));
         }
         let (keeper, in_flight) = (self.clone(), self.in_flight.clone().read_owned().await);
         // A separate task: otherwise the key of a cancelled caller would stay in the queue until it expires.
         let (taken, waiting) = oneshot::channel();
         self.runtime.spawn(async move {
-            if let Err(Ok(Some(unwanted))) = taken.send(keeper.take_place(insert, entry).await) {
+            if let Err(Ok(Some(unwanted))) = taken.send(keeper.commit_and_track(insert, entry).await) {
                 let _goes_by_itself = unwanted.remove().await;
             }
             drop(in_flight);
         });
-        waiting.await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
+        waiting.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 
-    async fn take_place(
+    async fn commit_and_track(
         self: &Arc<Self>,
         insert: Transaction,
         entry: impl FnOnce(u64) -> LeasedKey,
@@ -226,49 +240,51 @@ impl LeaseKeeper {
         let sent = clock::now();
         let (clerk, transacted) = loop {
             let clerk = self.clerk.with_one_cluster();
-            match clerk.commit(clerk.of_lease(insert.clone())).await {
+            match clerk.commit(clerk.mark_lease_if_private(insert.clone())).await {
                 // If no server responds at all, the key expires.
                 Err(Error::Unknown(pending)) => break (clerk, pending.transacted(self.ttl).await?),
-                Err(error) if self.clerk.outlives(&error) => {}
+                Err(error) if self.clerk.survives_cluster_change(&error) => {}
                 other => break (clerk, other?),
             }
         };
         let Transacted::Done { version, .. } = transacted else { return Ok(None) };
         let entry = entry(version);
         let shared_validity = Arc::new(SharedValidity::new(sent, self.ttl));
-        self.kept().insert((clerk.cluster_changes(), entry.clone()), shared_validity.clone());
+        self.lock_renewed_keys().insert((clerk.cluster_changes(), entry.clone()), shared_validity.clone());
         Ok(Some(HeldKey::new(self.clone(), clerk, entry, shared_validity)))
     }
 
     /// Drops the keys of earlier clusters. Returns a handle for the current cluster, and the keys in it.
-    fn in_present_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedValidity>)>) {
-        let (changes, mut kept) = (self.clerk.cluster_changes(), self.kept());
+    fn keys_in_current_cluster(&self) -> (Clerk, Vec<(LeasedKey, Arc<SharedValidity>)>) {
+        let (changes, mut kept) = (self.clerk.cluster_changes(), self.lock_renewed_keys());
         kept.retain(|(taken, _), _| *taken >= changes);
         let present = kept.iter().filter(|((taken, _), _)| *taken == changes);
         (
-            self.clerk.bound_to(changes),
+            self.clerk.bound_to_cluster(changes),
             present.map(|((_, entry), shared_validity)| (entry.clone(), shared_validity.clone())).collect(),
         )
     }
 
     /// Renews all keys that are not known to be gone.
-    async fn renew(&self) -> Result<()> {
-        let (clerk, mut left) = self.in_present_cluster();
+    async fn renew_all_keys(&self) -> Result<()> {
+        let (clerk, mut left) = self.keys_in_current_cluster();
         let mut at_once = KEYS_PER_RENEWAL_MAX;
         while !left.is_empty() {
             at_once = at_once.min(left.len());
-            let touch =
-                left[..at_once].iter().fold(Transaction::new(), |all, (entry, _)| entry.renew(all, self.ttl));
+            let touch = left[..at_once]
+                .iter()
+                .fold(Transaction::new(), |all, (entry, _)| entry.add_renewal(all, self.ttl));
             let sent = clock::now();
-            match clerk.with_own_deadline(self.ttl / 4).renew(touch).await {
+            match clerk.with_internal_deadline(self.ttl / 4).commit_renewal(touch).await {
                 Ok(Transacted::Done { .. }) => {
-                    left.drain(..at_once)
-                        .for_each(|(_, shared_validity)| shared_validity.renewed(sent, self.ttl));
+                    left.drain(..at_once).for_each(|(_, shared_validity)| {
+                        shared_validity.extend_after_renewal(sent, self.ttl)
+                    });
                 }
                 Ok(Transacted::Unmet { condition, .. }) if condition < at_once => {
                     let (entry, shared_validity) = left.remove(condition);
-                    shared_validity.end();
-                    self.kept().remove(&(clerk.cluster_changes(), entry));
+                    shared_validity.mark_lost();
+                    self.lock_renewed_keys().remove(&(clerk.cluster_changes(), entry));
                 }
                 // The cluster may have a low limit on value size, which also limits transactions.
                 Err(Error::TooLarge(_)) if at_once > 1 => at_once /= 2,
@@ -281,7 +297,7 @@ impl LeaseKeeper {
         Ok(())
     }
 
-    pub(super) fn kept(&self) -> MutexGuard<'_, BTreeMap<RenewedKeyId, Arc<SharedValidity>>> {
+    pub(super) fn lock_renewed_keys(&self) -> MutexGuard<'_, BTreeMap<RenewedKeyId, Arc<SharedValidity>>> {
         self.kept.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

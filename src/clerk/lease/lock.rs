@@ -10,7 +10,7 @@ use super::queue::{LeasedKey, QueueState, WaitQueue};
 use crate::clerk::error::{Error, Result};
 use crate::clerk::watch::cursor::Cursor;
 use crate::clerk::watch::poll::RETRY_PAUSE;
-use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected};
+use crate::clerk::{Clerk, DEFAULT_DEADLINE, Reads, copy, unexpected_response};
 use crate::kv::{Condition, PAGE_PAIRS, Page, Pair, Scan, Transaction, Versioned};
 use crate::wire::client::{Answer, Query};
 
@@ -60,7 +60,7 @@ impl Lease {
     /// As [`Clerk::commit`], if joining the queue fails. While waiting, an outage is not an error, but a permanent refusal is.
     /// [`Error::Released`]: see [`release_all`](Self::release_all).
     pub async fn lock(&self, name: impl AsRef<[u8]>) -> Result<Lock> {
-        self.stand_in_line(name.as_ref(), b"", 1, &Notify::new()).await
+        self.acquire_or_wait(name.as_ref(), b"", 1, &Notify::new()).await
     }
 
     /// As [`lock`](Self::lock), but leaves the wait queue after `timeout`, and returns `None`. A free lock is acquired however
@@ -70,10 +70,11 @@ impl Lease {
     /// As [`lock`](Self::lock).
     pub async fn lock_timeout(&self, name: impl AsRef<[u8]>, timeout: Duration) -> Result<Option<Lock>> {
         let must_wait = Notify::new();
-        let lock = self.stand_in_line(name.as_ref(), b"", 1, &must_wait);
-        let lock = self.keeper.clerk.look_then_wait(timeout, &must_wait, lock).await?;
+        let lock = self.acquire_or_wait(name.as_ref(), b"", 1, &must_wait);
+        let lock = self.keeper.clerk.timeout_after_first_check(timeout, &must_wait, lock).await?;
         if lock.is_none() {
-            let _expires_otherwise = tokio::time::timeout(DEFAULT_DEADLINE, self.settled()).await;
+            let _expires_otherwise =
+                tokio::time::timeout(DEFAULT_DEADLINE, self.wait_for_background_writes()).await;
         }
         Ok(lock)
     }
@@ -83,16 +84,16 @@ impl Lease {
     /// # Errors
     /// As [`Clerk::commit`].
     pub async fn try_lock(&self, name: impl AsRef<[u8]>) -> Result<Option<Lock>> {
-        let queue = WaitQueue::of(name.as_ref());
-        if let Some(held) = self.keeper.insert(&queue, b"", Some(queue.has_free(1))).await? {
+        let queue = WaitQueue::for_lock(name.as_ref());
+        if let Some(held) = self.keeper.join_queue(&queue, b"", Some(queue.free_permit_condition(1))).await? {
             return Ok(Some(Lock { held, is_claim: false }));
         }
         if self.keeper.clerk.holder(name.as_ref()).await?.is_some() {
             return Ok(None);
         }
         // The keys that failed the condition are not the lock's own: they only share its prefix.
-        let Some(held) = self.keeper.insert(&queue, b"", None).await? else { return Ok(None) };
-        match held.turn(&queue, 1).await?.1 {
+        let Some(held) = self.keeper.join_queue(&queue, b"", None).await? else { return Ok(None) };
+        match held.read_queue_state(&queue, 1).await?.1 {
             QueueState::Holds => Ok(Some(Lock { held, is_claim: false })),
             QueueState::Waits(_) | QueueState::Gone => held.release().await.map(|()| None),
         }
@@ -107,7 +108,7 @@ impl Lease {
         if permits == 0 || permits > PERMITS_MAX {
             return Err(Error::TooLarge(format!("{permits} permits are outside of 1 to {PERMITS_MAX}")));
         }
-        self.stand_in_line(name.as_ref(), b"", permits, &Notify::new()).await
+        self.acquire_or_wait(name.as_ref(), b"", permits, &Notify::new()).await
     }
 
     /// Campaigns in a leader election, and waits until elected, as [`lock`](Self::lock) does. Any client can read the winner's
@@ -116,7 +117,7 @@ impl Lease {
     /// # Errors
     /// As [`lock`](Self::lock).
     pub async fn campaign(&self, name: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> Result<Lock> {
-        self.stand_in_line(name.as_ref(), value.as_ref(), 1, &Notify::new()).await
+        self.acquire_or_wait(name.as_ref(), value.as_ref(), 1, &Notify::new()).await
     }
 
     /// Stores `value` under `key` if that is absent, and ties the key to this lease. `None`: the key exists. The key is held
@@ -143,32 +144,34 @@ impl Lease {
         let store = Transaction::new().when(Condition::absent(&key)).put_for(&key, value, self.keeper.ttl);
         Ok(self
             .keeper
-            .store(store, move |version| LeasedKey { key: key.clone(), version })
+            .store_and_renew(store, move |version| LeasedKey { key: key.clone(), version })
             .await?
             .map(|held| Lock { held, is_claim: true }))
     }
 
     /// Notifies `must_wait` when the lock turns out to have another holder.
-    async fn stand_in_line(
+    async fn acquire_or_wait(
         &self,
         name: &[u8],
         value: &[u8],
         permits: u32,
         must_wait: &Notify,
     ) -> Result<Lock> {
-        let (queue, releases) = (WaitQueue::of(name), self.keeper.releases());
+        let (queue, releases) = (WaitQueue::for_lock(name), self.keeper.release_all_count());
         // A free lock takes one round trip: the condition shows what otherwise a read of the queue must.
-        match self.keeper.insert(&queue, value, Some(queue.has_free(permits))).await {
-            Ok(Some(held)) if held.is_sure() && self.keeper.releases() == releases => {
+        match self.keeper.join_queue(&queue, value, Some(queue.free_permit_condition(permits))).await {
+            Ok(Some(held)) if held.is_valid() && self.keeper.release_all_count() == releases => {
                 return Ok(Lock { held, is_claim: false });
             }
             // Without the condition, a long value may still fit into a transaction.
             Ok(_) | Err(Error::TooLarge(_)) => {}
             Err(error) => return Err(error),
         }
-        while self.keeper.releases() == releases {
-            let Some(held) = self.keeper.insert(&queue, value, None).await? else { continue };
-            if self.keeper.releases() == releases && held.awaits_turn(&queue, permits, must_wait).await? {
+        while self.keeper.release_all_count() == releases {
+            let Some(held) = self.keeper.join_queue(&queue, value, None).await? else { continue };
+            if self.keeper.release_all_count() == releases
+                && held.wait_until_holder(&queue, permits, must_wait).await?
+            {
                 return Ok(Lock { held, is_claim: false });
             }
             // An outage outlasted the lease: join the queue again, at its end.
@@ -179,25 +182,25 @@ impl Lease {
 
 impl HeldKey {
     /// Waits for this key's turn. Returns false if the key may have expired first.
-    async fn awaits_turn(&self, queue: &WaitQueue, permits: u32, must_wait: &Notify) -> Result<bool> {
-        let look = async || match self.turn(queue, permits).await? {
-            (_, QueueState::Holds) => Ok(Some(self.is_sure())),
+    async fn wait_until_holder(&self, queue: &WaitQueue, permits: u32, must_wait: &Notify) -> Result<bool> {
+        let look = async || match self.read_queue_state(queue, permits).await? {
+            (_, QueueState::Holds) => Ok(Some(self.is_valid())),
             (_, QueueState::Gone) => Ok(Some(false)),
             (after, QueueState::Waits(keys)) => {
                 must_wait.notify_one();
-                self.clerk.changes_after(Cursor { keys, after }).await.map(|()| None)
+                self.clerk.wait_for_key_change(Cursor { keys, after }).await.map(|()| None)
             }
         };
         loop {
             let looked = tokio::select! {
                 looked = look() => looked,
-                () = self.expired() => return Ok(false),
+                () = self.wait_until_expired() => return Ok(false),
             };
             match looked {
                 Ok(Some(holds)) => return Ok(holds),
                 Ok(None) => {}
                 Err(Error::ClusterChanged) => return Ok(false),
-                Err(error) if self.clerk.is_final(&error) => return Err(error),
+                Err(error) if self.clerk.is_permanent_error(&error) => return Err(error),
                 Err(error) => {
                     tracing::debug!(%error, "cannot read a lock's wait queue");
                     tokio::time::sleep(RETRY_PAUSE).await;
@@ -207,16 +210,16 @@ impl HeldKey {
     }
 
     /// This key's state in the queue, and the index to watch from. Paging is safe: no key can be inserted ahead of this one.
-    async fn turn(&self, queue: &WaitQueue, permits: u32) -> Result<(u64, QueueState)> {
-        let (mut next, mut since, mut nearest) = (Some(queue.look(&self.entry)), None, Vec::new());
+    async fn read_queue_state(&self, queue: &WaitQueue, permits: u32) -> Result<(u64, QueueState)> {
+        let (mut next, mut since, mut nearest) = (Some(queue.scan_up_to(&self.entry)), None, Vec::new());
         while let Some(scan) = next {
             let (index, entries);
-            (index, entries, next) = self.clerk.places(queue, scan, Some(&self.entry)).await?;
+            (index, entries, next) = self.clerk.read_queue_page(queue, scan, Some(&self.entry)).await?;
             since = since.or(Some(index));
             nearest.extend(entries);
             nearest.drain(..nearest.len().saturating_sub(permits as usize + 1));
         }
-        Ok((since.unwrap_or(0), self.entry.turn(&Page { pairs: nearest, more: false }, permits)))
+        Ok((since.unwrap_or(0), self.entry.queue_state(&Page { pairs: nearest, more: false }, permits)))
     }
 }
 
@@ -230,28 +233,28 @@ impl Lock {
     /// A transaction condition that is met only if the lock is still held when the transaction is applied.
     pub fn held(&self) -> Condition {
         // The new cluster may have given the same key and version to another client. No key has version `u64::MAX`.
-        if self.held.is_left_behind() {
+        if self.held.is_in_old_cluster() {
             return Condition::at(&self.held.entry.key, u64::MAX);
         }
-        self.held.entry.held()
+        self.held.entry.held_condition()
     }
 
     /// Returns when the lock can no longer be relied on. That is before another client can acquire it, or, if this process was
     /// paused, as soon as it resumes. A removal of the lock's key is noticed as by a watch. A change of
     /// [cluster](Clerk::cluster_id) loses every lock.
     pub async fn lost(&self) {
-        self.held.lost().await;
+        self.held.wait_until_lost().await;
     }
 
     /// How much longer the lock is guaranteed to be held, unless another client removes its key. Each renewal resets this to nine
     /// tenths of the lease's TTL. Zero once the lock is [lost](Self::lost).
     pub fn valid_for(&self) -> Duration {
-        self.held.left()
+        self.held.valid_for()
     }
 
     /// Whether [`valid_for`](Self::valid_for) is above zero. Like [`lost`](Self::lost), this is no safety guarantee.
     pub fn is_held(&self) -> bool {
-        self.held.is_sure()
+        self.held.is_valid()
     }
 
     /// Stores another value under the key of a [claim](Lease::claim), and keeps the claim. The [token](Self::token) rises to the
@@ -275,12 +278,13 @@ impl Lock {
         }
         let (keeper, key) = (self.held.keeper.clone(), self.held.entry.key.clone());
         let store = Transaction::new().when(self.held()).put_for(&key, value, keeper.ttl);
-        let Some(held) = keeper.store(store, move |version| LeasedKey { key: key.clone(), version }).await?
+        let Some(held) =
+            keeper.store_and_renew(store, move |version| LeasedKey { key: key.clone(), version }).await?
         else {
             let found = keeper.clerk.get(&self.held.entry.key).await?;
             return Err(Error::Unmet { condition: 0, current: found.map_or(0, |found| found.version) });
         };
-        std::mem::replace(&mut self.held, held).forget();
+        std::mem::replace(&mut self.held, held).stop_renewing();
         Ok(())
     }
 
@@ -300,7 +304,7 @@ impl Lock {
 
     /// As [`release`](Self::release), unless the lock is released already, or its key is known to be gone.
     pub(crate) async fn release_if_renewed(&self) -> Result<()> {
-        if self.held.forget() { self.held.release().await } else { Ok(()) }
+        if self.held.stop_renewing() { self.held.release().await } else { Ok(()) }
     }
 }
 
@@ -321,10 +325,10 @@ impl Clerk {
     /// # Errors
     /// As [`get`](Self::get).
     pub async fn holder(&self, name: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        let (queue, clerk) = (WaitQueue::of(name.as_ref()), self.with_one_cluster());
+        let (queue, clerk) = (WaitQueue::for_lock(name.as_ref()), self.with_one_cluster());
         let mut next = Some(Scan { keys: queue.keys(), after: None, limit: 1 });
         while let Some(scan) = next {
-            let (_, entries, rest) = clerk.places(&queue, scan, None).await?;
+            let (_, entries, rest) = clerk.read_queue_page(&queue, scan, None).await?;
             if let Some(Pair { value, version, .. }) = entries.into_iter().next() {
                 return Ok(Some(Versioned { value, version }));
             }
@@ -334,19 +338,19 @@ impl Clerk {
     }
 
     /// Reads one page of a lock's queue. Returns the read index, the lock's own keys in the page, and the scan for the next page.
-    async fn places(
+    async fn read_queue_page(
         &self,
         queue: &WaitQueue,
         scan: Scan,
         own: Option<&LeasedKey>,
     ) -> Result<(u64, Vec<Pair>, Option<Scan>)> {
         let newest = self.with_reads(Reads::Newest);
-        let (index, page) = match newest.read(Query::Scan(scan.clone()), Reads::Newest).await? {
+        let (index, page) = match newest.run_query(Query::Scan(scan.clone()), Reads::Newest).await? {
             Answer::Page { index, page } => (index.0, page),
-            other => return Err(unexpected(&other)),
+            other => return Err(unexpected_response(&other)),
         };
         let (next, mut entries) = (scan.next(&page), page.pairs);
-        entries.retain(|pair| queue.may_be_place(pair));
+        entries.retain(|pair| queue.may_be_entry(pair));
         let own = entries.pop_if(|pair| own.is_some_and(|own| own.key == pair.key));
         // A key that was removed after the scan still counts, as in the page.
         let mut found = newest.ttls_of(&entries).await?.into_iter();

@@ -11,7 +11,7 @@ use crate::kv::{Condition, Keys, PAGE_PAIRS, Page, Pair, Scan, Transaction};
 
 /// Until when a key is guaranteed to exist, after an acknowledged renewal that was first sent at `sent`. The cluster counts the
 /// TTL from the log entry, which is later. The last tenth of the TTL is a margin for clock drift.
-pub fn sure_until(sent: Duration, ttl: Duration) -> Duration {
+pub fn lease_valid_until(sent: Duration, ttl: Duration) -> Duration {
     sent + ttl * 9 / 10
 }
 
@@ -43,7 +43,7 @@ pub enum QueueState {
 
 impl WaitQueue {
     /// The queue of the lock `name`.
-    pub fn of(name: &[u8]) -> Self {
+    pub fn for_lock(name: &[u8]) -> Self {
         let mut prefix = Vec::new();
         for part in name.split(|byte| *byte == b'/') {
             // Escaped, or the keys of the lock `orders/000017` would be in the queue of `orders`.
@@ -56,74 +56,74 @@ impl WaitQueue {
     /// The queue's key range. Each key continues with its version as 16 hex digits, which begin with zeros, so the keys of
     /// `jobs/report` are not in the queue of `jobs`.
     pub fn keys(&self) -> Keys {
-        Keys::Prefix(self.key("0000"))
+        Keys::Prefix(self.key_with_suffix("0000"))
     }
 
-    fn key(&self, digits: &str) -> Bytes {
+    fn key_with_suffix(&self, digits: &str) -> Bytes {
         [&self.prefix, digits.as_bytes()].concat().into()
     }
 
     /// The transaction that inserts a key with `ttl` at the end of the queue.
-    pub fn join(&self, value: &[u8], ttl: Duration) -> Transaction {
+    pub fn join_transaction(&self, value: &[u8], ttl: Duration) -> Transaction {
         Transaction::new().push_for(&self.prefix, value, ttl)
     }
 
     /// The condition under which a key that joins is a holder at once: fewer than `permits` keys are ahead of it. Other keys under
     /// the queue's prefix count too, so a queue that fails it may still have a free permit.
-    pub fn has_free(&self, permits: u32) -> Condition {
+    pub fn free_permit_condition(&self, permits: u32) -> Condition {
         Condition::Count { keys: self.keys(), pairs: 0..=permits.saturating_sub(1), since: u64::MAX }
     }
 
-    /// The key that [`join`](Self::join) inserted in the log entry at `version`.
-    pub fn place(&self, version: u64) -> LeasedKey {
-        LeasedKey { key: self.key(&format!("{version:016x}000")), version }
+    /// The key that [`join_transaction`](Self::join_transaction) inserted in the log entry at `version`.
+    pub fn entry_at_version(&self, version: u64) -> LeasedKey {
+        LeasedKey { key: self.key_with_suffix(&format!("{version:016x}000")), version }
     }
 
-    /// Whether the pair's key is the one that [`join`](Self::join) would have given it. An item of an application's queue under
+    /// Whether the pair's key is the one that [`join_transaction`](Self::join_transaction) would have given it. An item of an application's queue under
     /// the same name also matches, and differs only by having no TTL.
-    pub fn may_be_place(&self, pair: &Pair) -> bool {
-        self.place(pair.version).key == pair.key
+    pub fn may_be_entry(&self, pair: &Pair) -> bool {
+        self.entry_at_version(pair.version).key == pair.key
     }
 
     /// The scan of the queue up to and including `entry`.
-    pub fn look(&self, entry: &LeasedKey) -> Scan {
-        Scan { keys: entry.back_to(self.key("0000")), after: None, limit: PAGE_PAIRS }
+    pub fn scan_up_to(&self, entry: &LeasedKey) -> Scan {
+        Scan { keys: entry.range_from(self.key_with_suffix("0000")), after: None, limit: PAGE_PAIRS }
     }
 }
 
 impl LeasedKey {
     /// The condition that the key still exists.
-    pub fn held(&self) -> Condition {
+    pub fn held_condition(&self) -> Condition {
         Condition::at(&self.key, self.version)
     }
 
     /// Adds this key's renewal to a transaction.
-    pub fn renew(&self, transaction: Transaction, ttl: Duration) -> Transaction {
-        transaction.when(self.held()).touch(&self.key, ttl)
+    pub fn add_renewal(&self, transaction: Transaction, ttl: Duration) -> Transaction {
+        transaction.when(self.held_condition()).touch(&self.key, ttl)
     }
 
     /// The transaction that removes this key and no other, however late it is applied.
-    pub fn leave(&self) -> Transaction {
-        Transaction::new().when(self.held()).delete(&self.key)
+    pub fn removal_transaction(&self) -> Transaction {
+        Transaction::new().when(self.held_condition()).delete(&self.key)
     }
 
-    /// Evaluates the result of [`WaitQueue::look`] for a lock with `permits` simultaneous holders.
-    pub fn turn(&self, found: &Page, permits: u32) -> QueueState {
+    /// Evaluates the result of [`WaitQueue::scan_up_to`] for a lock with `permits` simultaneous holders.
+    pub fn queue_state(&self, found: &Page, permits: u32) -> QueueState {
         let is_there = found.pairs.last().is_some_and(|pair| pair.key == self.key);
         let ahead = found.pairs.len() - usize::from(is_there);
         match found.pairs.get(ahead.saturating_sub(permits as usize)) {
             _ if is_there && ahead < permits as usize => QueueState::Holds,
-            Some(first) if is_there || found.more => QueueState::Waits(self.back_to(first.key.clone())),
+            Some(first) if is_there || found.more => QueueState::Waits(self.range_from(first.key.clone())),
             Some(_) | None => QueueState::Gone,
         }
     }
 
     /// The range that contains only this key.
-    pub fn alone(&self) -> Keys {
-        self.back_to(self.key.clone())
+    pub fn single_key_range(&self) -> Keys {
+        self.range_from(self.key.clone())
     }
 
-    fn back_to(&self, start: Bytes) -> Keys {
+    fn range_from(&self, start: Bytes) -> Keys {
         Keys::Range { start, end: Some([&self.key[..], &[0]].concat().into()) }
     }
 }

@@ -62,20 +62,22 @@ impl Clerk {
         self.check_renewable(
             &LeasedKey { key: key.clone(), version: u64::MAX },
             ttl,
-            &self.known_limits().await?,
+            &self.cached_limits().await?,
         )?;
         let ((stored, storing), (kept, dropped)) = (oneshot::channel(), oneshot::channel());
         // The task also does the first put: otherwise the key of a cancelled caller would stay until it expires.
         let task = tokio::spawn(async move {
-            let put = clerk.of_lease(Transaction::new().put_for(&key, &value, ttl));
-            let version = match clerk.done(put).await {
+            let put = clerk.mark_lease_if_private(Transaction::new().put_for(&key, &value, ttl));
+            let version = match clerk.commit_unconditional(put).await {
                 Ok((version, _)) => version,
                 Err(error) => return stored.send(Err(error)).or(Ok(())),
             };
             let _cancelled = stored.send(Ok(()));
-            RegisteredKey { clerk, entry: LeasedKey { key, version }, value, ttl }.keep(dropped).await
+            RegisteredKey { clerk, entry: LeasedKey { key, version }, value, ttl }
+                .renew_until_dropped(dropped)
+                .await
         });
-        storing.await.unwrap_or_else(|_| Err(self.why_gone()))?;
+        storing.await.unwrap_or_else(|_| Err(self.shutdown_error()))?;
         Ok(Registration { clerk: self.clone(), keeper: ProcessBound::new(Some((kept, task))) })
     }
 }
@@ -89,18 +91,21 @@ impl Registration {
         self.clerk.check_usable()?;
         let Some((kept, task)) = self.keeper.take() else { return Ok(()) };
         drop(kept);
-        task.await.unwrap_or_else(|_| Err(self.clerk.why_gone()))
+        task.await.unwrap_or_else(|_| Err(self.clerk.shutdown_error()))
     }
 }
 
 impl RegisteredKey {
-    async fn keep(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
+    async fn renew_until_dropped(mut self, mut dropped: oneshot::Receiver<()>) -> Result<()> {
         let mut pause = self.ttl / 4;
         while tokio::time::timeout(pause, &mut dropped).await.is_err() {
-            pause = match self.renew().await {
+            pause = match self.renew_or_store_again().await {
                 Ok(()) => self.ttl / 4,
                 Err(error) if self.clerk.check_usable().is_err() => return Err(error),
-                Err(error) if !self.clerk.outlives(&error) && self.clerk.is_final(&error) => {
+                Err(error)
+                    if !self.clerk.survives_cluster_change(&error)
+                        && self.clerk.is_permanent_error(&error) =>
+                {
                     tracing::warn!(%error, "a registration cannot be renewed: its key will expire");
                     return Err(error);
                 }
@@ -110,16 +115,16 @@ impl RegisteredKey {
                 }
             };
         }
-        self.clerk.commit(self.entry.leave()).await.map(drop)
+        self.clerk.commit(self.entry.removal_transaction()).await.map(drop)
     }
 
     /// If the response to a repeated put is lost, the key is taken for another client's: it expires, and is then put again.
-    async fn renew(&mut self) -> Result<()> {
-        let renewed = self.clerk.renew(self.entry.renew(Transaction::new(), self.ttl)).await?;
+    async fn renew_or_store_again(&mut self) -> Result<()> {
+        let renewed = self.clerk.commit_renewal(self.entry.add_renewal(Transaction::new(), self.ttl)).await?;
         if let Transacted::Unmet { current: 0, .. } = renewed {
             let key = &self.entry.key;
             let again = Transaction::new().when(Condition::absent(key)).put_for(key, &self.value, self.ttl);
-            if let Transacted::Done { version, .. } = self.clerk.renew(again).await? {
+            if let Transacted::Done { version, .. } = self.clerk.commit_renewal(again).await? {
                 self.entry.version = version;
             }
         }

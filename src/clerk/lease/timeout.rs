@@ -12,7 +12,7 @@ use crate::clerk::error::Result;
 impl Clerk {
     /// Runs `call`, which notifies `must_wait` once it has looked and must wait. `None`: `timeout` has passed, and the call waits, or
     /// has not got that far within this client's deadline.
-    pub(super) async fn look_then_wait<T>(
+    pub(super) async fn timeout_after_first_check<T>(
         &self,
         timeout: Duration,
         must_wait: &Notify,

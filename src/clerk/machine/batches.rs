@@ -4,7 +4,7 @@
 //! sequence numbers. It handles nothing but their success. Whatever else concerns one of its writes, such as a refusal, a timer, a
 //! lost connection or a dropped caller, first splits the batch into the ordinary calls that it stands for.
 //!
-//! A batch stays open from one write to the next. It is sent when it is full, before any other input, or on [`ClientMachine::flush`].
+//! A batch stays open from one write to the next. It is sent when it is full, before any other input, or on [`ClientMachine::flush_batch`].
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -59,33 +59,33 @@ struct SentBatch {
 }
 
 impl Batches {
-    pub(super) fn writes(&self) -> usize {
+    pub(super) fn writes_in_flight(&self) -> usize {
         self.writes
     }
 
     /// When the oldest batch has waited so long that its server must be checked.
-    pub(super) fn due_at(&self) -> Option<Duration> {
+    pub(super) fn next_timeout_at(&self) -> Option<Duration> {
         let oldest = self.sent.front().map(|sent| &sent.head).or(self.open.as_ref().map(|(head, _)| head));
         oldest.filter(|_| self.is_timed).map(|head| head.at + SILENCE_TIMEOUT)
     }
 
     /// The position of the sent batch that has a write with this id, where `first` gives the id of a batch's first write.
-    fn find(&self, id: u64, first: impl Fn(&SentBatch) -> u64) -> Option<usize> {
+    fn find_sent_batch(&self, id: u64, first: impl Fn(&SentBatch) -> u64) -> Option<usize> {
         let at = self.sent.partition_point(|sent| first(sent) <= id).checked_sub(1)?;
         self.sent.get(at).filter(|sent| id - first(sent) < sent.batch.count() as u64).map(|_| at)
     }
 }
 
 impl ClientMachine {
-    /// Sets whether concurrent writes share requests. If so, the driver must call [`flush`](Self::flush) soon whenever
-    /// [`unflushed`](Self::unflushed) is not 0.
-    pub fn use_batches(&mut self, is_enabled: bool) {
-        self.flush();
+    /// Sets whether concurrent writes share requests. If so, the driver must call [`flush_batch`](Self::flush_batch) soon whenever
+    /// [`unflushed_writes`](Self::unflushed_writes) is not 0.
+    pub fn set_batching(&mut self, is_enabled: bool) {
+        self.flush_batch();
         self.batches.is_enabled = is_enabled && !self.is_read_only;
     }
 
     /// The number of writes in the open batch.
-    pub fn unflushed(&self) -> usize {
+    pub fn unflushed_writes(&self) -> usize {
         self.batches.open.as_ref().map_or(0, |(head, _)| head.deadlines.len())
     }
 
@@ -95,11 +95,11 @@ impl ClientMachine {
     }
 
     /// Sends the open batch.
-    pub fn flush(&mut self) {
+    pub fn flush_batch(&mut self) {
         let Some((head, first)) = self.batches.open.take() else { return };
-        let (batch, first_request) = (self.batches.commands.take(first), self.next_request);
+        let (batch, first_request) = (self.batches.commands.take_batch(first), self.next_request);
         self.next_request += batch.count() as u64;
-        self.servers.asked(head.at, head.server);
+        self.servers.record_request(head.at, head.server);
         let request = Request { id: first_request, body: Ask::WriteBatch(batch.clone()) };
         self.outputs.push(Output::Send(head.server, request));
         self.batches.sent.push_back(SentBatch { head, first_request, batch, ended: 0 });
@@ -115,43 +115,43 @@ impl ClientMachine {
     ) -> Option<CallId> {
         let (now, server) = (self.now.max(now), self.servers.current());
         let is_in_flight = |id| !self.calls.get(id).is_some_and(Call::is_parked);
-        let is_concurrent =
-            now < self.batches.expects_several_until || self.numbers.highest().is_some_and(is_in_flight);
+        let is_concurrent = now < self.batches.expects_several_until
+            || self.numbers.highest_unresolved_call().is_some_and(is_in_flight);
         let is_known = matches!(write, UnencodedWrite::Command(_)) || self.servers.is_since_0_4(server);
         let suits = is_known && write.length() <= BATCHED_BYTES_MAX && deadline > now + SILENCE_TIMEOUT;
         if !(self.batches.is_enabled && is_concurrent && suits && self.may_send_batch(server)) {
             return None;
         }
         let id = CallId(self.next_call);
-        let number = self.numbers.draw(id)?;
+        let number = self.numbers.assign_next(id)?;
         (self.now, self.next_call) = (now, id.0 + 1);
-        if !self.batches.commands.push(write) {
-            self.flush();
-            self.batches.commands.push(write);
+        if !self.batches.commands.try_push(write) {
+            self.flush_batch();
+            self.batches.commands.try_push(write);
         }
         let head = || BatchHeader { first_call: id.0, server, at: now, deadlines: Vec::with_capacity(16) };
         let (head, _) = self.batches.open.get_or_insert_with(|| (head(), number));
         head.deadlines.push(deadline);
         self.batches.is_timed =
-            self.batches.is_timed && self.batches.writes > 0 || !self.waits_for_ever(deadline);
+            self.batches.is_timed && self.batches.writes > 0 || !self.needs_no_timer(deadline);
         self.batches.writes += 1;
-        if self.unflushed() == BATCH_WRITES_MAX {
-            self.flush();
+        if self.unflushed_writes() == BATCH_WRITES_MAX {
+            self.flush_batch();
         }
         Some(id)
     }
 
     /// Whether an ordinary write would be sent at once, to a server of this client's cluster that knows batches.
     fn may_send_batch(&self, server: ServerId) -> bool {
-        self.calls.are_sent()
+        self.calls.are_all_sent()
             && self.calls.len() + self.batches.writes < CALLS_MAX
             && self.servers.current_is_up()
             && self.servers.is_since_0_3(server)
-            && !self.is_unidentified(server)
+            && !self.has_unknown_cluster_id(server)
     }
 
     /// Ends the writes whose requests have the ids from `first` on.
-    pub(super) fn batch_written<R>(
+    pub(super) fn on_batch_response<R>(
         &mut self,
         server: ServerId,
         first: u64,
@@ -163,23 +163,23 @@ impl ClientMachine {
         }
         for (request, (index, result)) in (first..=u64::MAX).zip(results) {
             let answer = answer(index, result);
-            match self.take_batched(request) {
+            match self.take_batched_write(request) {
                 Some(id) => {
-                    self.saw_in_response(index);
+                    self.record_response_index(index);
                     self.outputs.push(Output::Finish(id, CallOutcome::Done(answer)));
                 }
-                None => self.single_response(server, request, Ok(answer)),
+                None => self.on_single_response(server, request, Ok(answer)),
             }
         }
     }
 
     /// Removes the write of this request from its batch, if it is the next to end there.
-    fn take_batched(&mut self, request: u64) -> Option<CallId> {
-        let at = self.batches.find(request, |sent| sent.first_request)?;
+    fn take_batched_write(&mut self, request: u64) -> Option<CallId> {
+        let at = self.batches.find_sent_batch(request, |sent| sent.first_request)?;
         let sent =
             self.batches.sent.get_mut(at).filter(|sent| sent.first_request + sent.ended as u64 == request)?;
         let id = CallId(sent.head.first_call + sent.ended as u64);
-        self.numbers.resolved(sent.batch.id(sent.ended));
+        self.numbers.mark_resolved(sent.batch.request_id_at(sent.ended));
         sent.ended += 1;
         self.batches.writes -= 1;
         if sent.ended == sent.batch.count() {
@@ -190,29 +190,35 @@ impl ClientMachine {
 
     /// Splits the batch of this request, if it is part of one.
     pub(super) fn split_batch_of_request(&mut self, request: u64) {
-        self.batches.find(request, |sent| sent.first_request).into_iter().for_each(|at| self.split(at));
+        self.batches
+            .find_sent_batch(request, |sent| sent.first_request)
+            .into_iter()
+            .for_each(|at| self.split_batch(at));
     }
 
     /// Splits the batch of this call, if it is part of one.
     pub(super) fn split_batch_of_call(&mut self, call: CallId) {
-        self.batches.find(call.0, |sent| sent.head.first_call).into_iter().for_each(|at| self.split(at));
+        self.batches
+            .find_sent_batch(call.0, |sent| sent.head.first_call)
+            .into_iter()
+            .for_each(|at| self.split_batch(at));
     }
 
     /// Splits the batches whose timers are due.
     pub(super) fn split_due_batches(&mut self) {
         while self.batches.sent.front().is_some_and(|sent| sent.head.at + SILENCE_TIMEOUT <= self.now) {
-            self.split(0);
+            self.split_batch(0);
         }
     }
 
     pub(super) fn split_all_batches(&mut self) {
         while !self.batches.sent.is_empty() {
-            self.split(0);
+            self.split_batch(0);
         }
     }
 
     /// Replaces a sent batch by the calls that its writes would be if each had been sent alone.
-    fn split(&mut self, at: usize) {
+    fn split_batch(&mut self, at: usize) {
         let Some(SentBatch { head, first_request, batch, ended }) = self.batches.sent.remove(at) else {
             return;
         };
@@ -233,7 +239,11 @@ impl ClientMachine {
             self.calls.insert(id, call);
             self.calls.set_state(
                 id,
-                CallState::Sent { server: head.server, at: head.at, check: self.first_check(head.at) },
+                CallState::Sent {
+                    server: head.server,
+                    at: head.at,
+                    check: self.first_silence_check_at(head.at),
+                },
             );
         }
     }

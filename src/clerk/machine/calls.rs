@@ -53,7 +53,7 @@ pub(super) enum FirstServer {
 
 impl CallKind {
     /// How long a server may hold back its response: the wait of a long poll.
-    pub(super) fn wait(&self) -> Duration {
+    pub(super) fn long_poll_wait(&self) -> Duration {
         match self {
             Self::ReadAt { query: Query::WatchRequest(watch), .. } => {
                 Duration::from_millis(watch.wait_ms.into())
@@ -81,7 +81,7 @@ pub(super) enum CallState {
     Blocked,
     /// Sent, and waiting for the response.
     Sent { server: ServerId, at: Duration, check: Duration },
-    /// Ended as unknown, kept for `resume`.
+    /// Ended as unknown, kept for `resume_unknown_call`.
     Parked,
 }
 
@@ -131,7 +131,7 @@ impl Call {
         }
     }
 
-    pub(super) fn urgent(self) -> Self {
+    pub(super) fn into_urgent(self) -> Self {
         Self { is_urgent: true, ..self }
     }
 
@@ -178,7 +178,7 @@ impl Call {
     }
 
     /// Whether servers of 0.1.0 cannot decode the request.
-    pub(super) fn is_new(&self) -> bool {
+    pub(super) fn is_unknown_to_0_1(&self) -> bool {
         match &self.kind {
             CallKind::Write { change: WritePayload::Transaction(_), .. } | CallKind::ReadAt { .. } => true,
             CallKind::Read { query, .. } | CallKind::Stale { query, .. } => {
@@ -198,19 +198,19 @@ impl Call {
     }
 
     /// Sets the fallback outcome, but keeps a stale response: that is better than an error.
-    pub(super) fn set_back(&mut self, fallback: CallOutcome) {
-        if self.older_answer().is_none() {
+    pub(super) fn set_fallback(&mut self, fallback: CallOutcome) {
+        if self.stale_response().is_none() {
             self.fallback = Some(fallback);
         }
     }
 
     /// For a stale read, the response of a server that had not applied enough of the log.
-    pub(super) fn older_answer(&self) -> Option<&Answer> {
+    pub(super) fn stale_response(&self) -> Option<&Answer> {
         if let Some(CallOutcome::Done(older)) = &self.fallback { Some(older) } else { None }
     }
 
     /// When the call's next timer fires.
-    fn timer(&self) -> Option<Duration> {
+    fn next_timer_at(&self) -> Option<Duration> {
         let at = match self.state {
             CallState::Pausing(until) => until.min(self.deadline),
             CallState::Sent { check, .. } => check.min(self.deadline),
@@ -250,48 +250,48 @@ impl Calls {
 
     pub(super) fn insert(&mut self, id: CallId, call: Call) {
         self.all.insert(id, Box::new(call));
-        self.enter_queue(id);
+        self.add_to_indexes(id);
     }
 
     pub(super) fn remove(&mut self, id: CallId) -> Option<Box<Call>> {
-        self.leave_queue(id);
+        self.remove_from_indexes(id);
         self.all.remove(&id)
     }
 
     pub(super) fn set_state(&mut self, id: CallId, state: CallState) {
-        self.change(id, |call| call.state = state);
+        self.update_call(id, |call| call.state = state);
     }
 
     pub(super) fn set_deadline(&mut self, id: CallId, deadline: Duration) {
-        self.change(id, |call| call.deadline = deadline);
+        self.update_call(id, |call| call.deadline = deadline);
     }
 
-    fn change(&mut self, id: CallId, change: impl FnOnce(&mut Call)) {
-        self.leave_queue(id);
+    fn update_call(&mut self, id: CallId, change: impl FnOnce(&mut Call)) {
+        self.remove_from_indexes(id);
         if let Some(call) = self.all.get_mut(&id) {
             change(call);
-            self.enter_queue(id);
+            self.add_to_indexes(id);
         }
     }
 
-    fn enter_queue(&mut self, id: CallId) {
+    fn add_to_indexes(&mut self, id: CallId) {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
             CallState::Ready => _ = self.ready.insert(id),
             CallState::Blocked => _ = self.blocked.insert((Reverse(call.is_urgent), id)),
             CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
-        self.timers.extend(call.timer().map(|at| (at, id)));
+        self.timers.extend(call.next_timer_at().map(|at| (at, id)));
     }
 
-    fn leave_queue(&mut self, id: CallId) {
+    fn remove_from_indexes(&mut self, id: CallId) {
         let Some(call) = self.all.get(&id) else { return };
         match call.state {
             CallState::Ready => _ = self.ready.remove(&id),
             CallState::Blocked => _ = self.blocked.remove(&(Reverse(call.is_urgent), id)),
             CallState::Pausing(_) | CallState::Sent { .. } | CallState::Parked => {}
         }
-        if let Some(at) = call.timer() {
+        if let Some(at) = call.next_timer_at() {
             self.timers.remove(&(at, id));
         }
     }
@@ -307,22 +307,22 @@ impl Calls {
     }
 
     /// The calls that are ready or blocked.
-    pub(super) fn unsent(&self) -> Vec<CallId> {
+    pub(super) fn unsent_ids(&self) -> Vec<CallId> {
         self.ready.iter().chain(self.blocked.iter().map(|(_, id)| id)).copied().collect()
     }
 
     /// Whether no call is ready or blocked.
-    pub(super) fn are_sent(&self) -> bool {
+    pub(super) fn are_all_sent(&self) -> bool {
         self.ready.is_empty() && self.blocked.is_empty()
     }
 
     /// When the next timer fires.
-    pub(super) fn due_at(&self) -> Option<Duration> {
+    pub(super) fn next_timer_at(&self) -> Option<Duration> {
         self.timers.first().map(|(at, _)| *at)
     }
 
     /// Removes a timer that is due, and returns its call.
-    pub(super) fn take_due(&mut self, now: Duration) -> Option<CallId> {
+    pub(super) fn take_due_timer(&mut self, now: Duration) -> Option<CallId> {
         self.timers.first().filter(|(at, _)| *at <= now)?;
         self.timers.pop_first().map(|(_, id)| id)
     }

@@ -8,21 +8,21 @@ use crate::wire::client::Refusal;
 
 impl ClientMachine {
     /// Ends every call that has certainly had no effect. The writes that may have been executed go on.
-    pub fn stop_calls(&mut self, now: Duration) {
-        self.pass_to(now);
-        let harmless = self.calls.iter().filter(|(_, call)| !may_be_executed(call));
+    pub fn end_calls_without_effect(&mut self, now: Duration) {
+        self.flush_and_advance_time(now);
+        let harmless = self.calls.iter().filter(|(_, call)| !may_have_been_executed(call));
         for id in harmless.map(|(id, _)| id).collect::<Vec<CallId>>() {
-            self.finish(id, CallOutcome::NotDone(Refusal::Stopping));
+            self.finish_call(id, CallOutcome::NotDone(Refusal::Stopping));
         }
     }
 
     /// Whether a caller waits for a write that may have been executed.
     pub fn has_writes_in_flight(&self) -> bool {
-        self.batches.writes() > 0
-            || self.calls.iter().any(|(_, call)| may_be_executed(call) && !call.is_parked())
+        self.batches.writes_in_flight() > 0
+            || self.calls.iter().any(|(_, call)| may_have_been_executed(call) && !call.is_parked())
     }
 }
 
-fn may_be_executed(call: &Call) -> bool {
+fn may_have_been_executed(call: &Call) -> bool {
     call.is_parked() || call.is_write_in_doubt()
 }

@@ -60,7 +60,7 @@ enum ServerVerdict {
 
 impl ClientMachine {
     /// Refuses every server that does not report this id. Call it before any other input.
-    pub fn pin(&mut self, id: ClusterUuid) {
+    pub fn pin_cluster(&mut self, id: ClusterUuid) {
         (self.cluster.id, self.cluster.is_pinned) = (Some(id), true);
     }
 
@@ -75,43 +75,43 @@ impl ClientMachine {
     }
 
     /// Whether the in-process node has reported a cluster id.
-    pub fn own_node_has_id(&self) -> bool {
+    pub fn local_node_has_cluster_id(&self) -> bool {
         self.cluster.own_node.is_some_and(|own| own.cluster.id().is_some())
     }
 
     /// Makes the call end at a cluster change, even if it has not been sent by then.
-    pub fn bind(&mut self, call: CallId) {
+    pub fn bind_to_cluster(&mut self, call: CallId) {
         if let Some(call) = self.calls.get_mut(call) {
             call.is_bound = true;
         }
     }
 
     /// Handles what a connected server reports, in its welcome or later. A refused server gets [`Output::Disconnect`].
-    pub fn identify(&mut self, now: Duration, server: ServerId, info: ServerInfo) {
-        self.pass_to(now);
+    pub fn on_server_info(&mut self, now: Duration, server: ServerId, info: ServerInfo) {
+        self.flush_and_advance_time(now);
         if self.servers.address(server).is_none() && self.cluster.own_node.replace(info) == Some(info) {
             return;
         }
-        match self.judge(server, info) {
-            ServerVerdict::Accept => self.accept(server, info),
+        match self.judge_server_cluster(server, info) {
+            ServerVerdict::Accept => self.accept_server(server, info),
             ServerVerdict::Change => {
                 self.change_cluster(server, info);
-                self.accept(server, info);
+                self.accept_server(server, info);
             }
             ServerVerdict::Refuse(cause, why) => {
                 self.disconnect(server);
-                if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_for_us() {
+                if cause == ConnectFailureKind::OtherCluster && !self.servers.any_is_up_in_our_cluster() {
                     // The decision to change cluster needs a recent connection attempt to every server.
-                    self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
+                    self.outputs.extend(self.servers.all_due_to_connect(self.now).map(Output::Connect));
                 }
                 let address = self.servers.address(server).map_or("", Address::as_str);
                 let why = format!("{address} {why}");
-                self.connect_failed(now, server, ConnectFailure { why, cause });
+                self.on_connect_failed(now, server, ConnectFailure { why, cause });
             }
         }
     }
 
-    fn judge(&self, server: ServerId, info: ServerInfo) -> ServerVerdict {
+    fn judge_server_cluster(&self, server: ServerId, info: ServerInfo) -> ServerVerdict {
         let (ours, theirs) = (&self.cluster, info.cluster.id());
         if theirs.is_some() && theirs == ours.id {
             return ServerVerdict::Accept;
@@ -147,7 +147,7 @@ impl ClientMachine {
         }
         let stays = match ours.own_node {
             Some(own) => own.cluster.id().is_some() || era > ours.era && own.era.is_some(),
-            None => era == ours.era && self.servers.another_may_answer(self.now, server),
+            None => era == ours.era && self.servers.another_server_may_respond(self.now, server),
         };
         match conflict {
             _ if !stays => ServerVerdict::Change,
@@ -158,29 +158,29 @@ impl ClientMachine {
         }
     }
 
-    fn accept(&mut self, server: ServerId, info: ServerInfo) {
+    fn accept_server(&mut self, server: ServerId, info: ServerInfo) {
         self.is_refused_by_all = false;
         self.cluster.id = info.cluster.id().or(self.cluster.id);
         self.cluster.era = self.cluster.era.max(info.era.unwrap_or(0));
         self.servers.set_cluster(server, info.cluster);
         self.servers.set_since_0_4(server, info.is_since_0_4);
-        self.link_up(self.now, server);
+        self.on_link_up(self.now, server);
     }
 
     fn disconnect(&mut self, server: ServerId) {
         self.outputs.push(Output::Disconnect(server));
         self.servers.set_refused(server);
-        self.lose_link(server);
+        self.mark_link_lost(server);
     }
 
     /// Leaves the cluster for that of `server`.
     fn change_cluster(&mut self, server: ServerId, info: ServerInfo) {
         self.split_all_batches();
-        for other in self.servers.remote_links().into_iter().filter(|other| *other != server) {
+        for other in self.servers.connected_remote_servers().into_iter().filter(|other| *other != server) {
             self.disconnect(other);
         }
         self.servers.forget_failures();
-        self.forget_members();
+        self.reset_member_refresh();
         let from = std::mem::replace(&mut self.cluster.id, info.cluster.id());
         self.cluster.era = info.era.unwrap_or(self.cluster.era);
         if !std::mem::take(&mut self.cluster.is_used) {
@@ -195,10 +195,10 @@ impl ClientMachine {
         );
         self.cluster.changes += 1;
         for id in self.calls.iter().map(|(id, _)| id).collect::<Vec<_>>() {
-            self.carry_over(id);
+            self.end_or_reset_for_new_cluster(id);
         }
-        if let Some(session) = self.numbers.id() {
-            self.numbers.ended(session);
+        if let Some(session) = self.numbers.session_id() {
+            self.numbers.end_session(session);
         }
         (self.opening, self.open_refusal) = (None, None);
         (self.seen, self.seen_in_responses, self.confirmed, self.found_no_fresh_server) =
@@ -206,7 +206,7 @@ impl ClientMachine {
     }
 
     /// Ends a call that belongs to the old cluster, and clears that cluster's sequence numbers and indexes from any other call.
-    fn carry_over(&mut self, id: CallId) {
+    fn end_or_reset_for_new_cluster(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let in_doubt = call.is_write_in_doubt();
         match &mut call.kind {
@@ -219,35 +219,35 @@ impl ClientMachine {
             CallKind::Read { .. } | CallKind::NodeInfo(_) => {}
         }
         if call.is_parked() {
-            // `resume` ends it: a parked write without a sequence number counts as expired.
+            // `resume_unknown_call` ends it: a parked write without a sequence number counts as expired.
         } else if in_doubt {
-            self.finish(id, CallOutcome::Expired);
-        } else if call.is_bound || names_versions(call) {
-            self.finish(id, CallOutcome::ClusterChanged);
+            self.finish_call(id, CallOutcome::Expired);
+        } else if call.is_bound || depends_on_versions(call) {
+            self.finish_call(id, CallOutcome::ClusterChanged);
         }
     }
 
     /// Records what a response shows about the cluster, before its call handles it.
-    pub(super) fn note_answer(&mut self, server: ServerId, answer: &Answer) {
+    pub(super) fn note_cluster_from_response(&mut self, server: ServerId, answer: &Answer) {
         // A server of 0.2.0 that was empty at its welcome reports its restore epoch in the list of members.
         if let Answer::Members(members) = answer
             && members.era > self.cluster.era
             && self.servers.cluster(server) == NodeCluster::Untold
         {
             let info = ServerInfo { era: Some(members.era), ..ServerInfo::default() };
-            self.identify(self.now, server, info);
+            self.on_server_info(self.now, server, info);
         }
         self.cluster.is_used |=
             answer.index().is_some() || matches!(answer, Answer::Opened { .. } | Answer::Granted);
     }
 
     /// Records that the cluster has returned data.
-    pub(super) fn note_use(&mut self) {
+    pub(super) fn mark_cluster_used(&mut self) {
         self.cluster.is_used = true;
     }
 
     /// Whether this client has a cluster id and the remote server may yet turn out to have another one.
-    pub(super) fn is_unidentified(&self, server: ServerId) -> bool {
+    pub(super) fn has_unknown_cluster_id(&self, server: ServerId) -> bool {
         self.cluster.id.is_some()
             && self.servers.cluster(server) == NodeCluster::NoId
             && self.servers.address(server).is_some()
@@ -255,7 +255,7 @@ impl ClientMachine {
 }
 
 /// Turns a read into a quorum-confirmed read, which no leader serves before it has reported its cluster id.
-pub(super) fn confirmed(ask: Ask) -> Ask {
+pub(super) fn as_linearizable_read(ask: Ask) -> Ask {
     if let Ask::Stale(query) | Ask::ReadAt { query, .. } | Ask::ReadAtLeader { query, .. } = ask {
         Ask::Read(query)
     } else {
@@ -264,7 +264,7 @@ pub(super) fn confirmed(ask: Ask) -> Ask {
 }
 
 /// Whether a write may depend on versions that were read in the old cluster.
-fn names_versions(call: &Call) -> bool {
+fn depends_on_versions(call: &Call) -> bool {
     let CallKind::Write { change, .. } = &call.kind else { return false };
     match change {
         WritePayload::Command(command) => matches!(command, Command::CompareAndPut { version: 1.., .. }),

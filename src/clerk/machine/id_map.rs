@@ -22,7 +22,7 @@ impl<K, V> Default for IdMap<K, V> {
 
 impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
     /// The slot of `id`, or where it would be inserted. Recent ids have no gaps, so the distance from the last one is tried first.
-    fn find(&self, id: K) -> Result<usize, usize> {
+    fn find_slot(&self, id: K) -> Result<usize, usize> {
         let Some((last, _)) = self.slots.back().filter(|(last, _)| id <= *last) else {
             return Err(self.slots.len());
         };
@@ -46,18 +46,18 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
 
     /// The value of `id`.
     pub fn get(&self, id: &K) -> Option<&V> {
-        self.slots[self.find(*id).ok()?].1.as_ref()
+        self.slots[self.find_slot(*id).ok()?].1.as_ref()
     }
 
     /// The value of `id`.
     pub fn get_mut(&mut self, id: &K) -> Option<&mut V> {
-        let at = self.find(*id).ok()?;
+        let at = self.find_slot(*id).ok()?;
         self.slots[at].1.as_mut()
     }
 
     /// Sets the value of `id`.
     pub fn insert(&mut self, id: K, value: V) {
-        match self.find(id) {
+        match self.find_slot(id) {
             Ok(at) => self.len -= usize::from(self.slots[at].1.replace(value).is_some()),
             Err(at) => self.slots.insert(at, (id, Some(value))),
         }
@@ -66,7 +66,7 @@ impl<K: Copy + Ord + Into<u64>, V> IdMap<K, V> {
 
     /// Removes and returns the value of `id`.
     pub fn remove(&mut self, id: &K) -> Option<V> {
-        let at = self.find(*id).ok()?;
+        let at = self.find_slot(*id).ok()?;
         let value = self.slots[at].1.take()?;
         self.len -= 1;
         while self.slots.front().is_some_and(|slot| slot.1.is_none()) {

@@ -44,17 +44,17 @@ pub struct ReadFloor {
 
 impl ReadFloor {
     /// Whether `seen` covers every write that was acknowledged more than `age` before `now`.
-    pub(super) fn is_within(self, age: Duration, now: Duration) -> bool {
+    pub(super) fn is_fresher_than(self, age: Duration, now: Duration) -> bool {
         self.confirmed.is_some_and(|begun| now.saturating_sub(begun) < age)
     }
 }
 
 impl LentMap {
     /// Whether this state is as fresh as `reads` requires, for a client with this floor.
-    pub fn serves(&self, reads: Reads, floor: ReadFloor, now: impl FnOnce() -> Duration) -> bool {
+    pub fn is_fresh_enough(&self, reads: Reads, floor: ReadFloor, now: impl FnOnce() -> Duration) -> bool {
         let needs_no_quorum = || match reads {
             Reads::Newest => false,
-            Reads::Within(age) => floor.is_within(age, now()),
+            Reads::Within(age) => floor.is_fresher_than(age, now()),
             Reads::Own | Reads::Any => true,
         };
         self.map.applied_index() >= floor.seen && (self.is_linearizable || needs_no_quorum())
@@ -63,8 +63,8 @@ impl LentMap {
     /// The answer to `query`, when the loan has lasted for `age`. `None`: the query changes what the replica holds, or waits.
     ///
     /// # Errors
-    /// A table cannot be read, or not without waiting: see [`LentMap::blocking`].
-    pub fn answer(&self, query: &Query, age: impl FnOnce() -> Duration) -> ReadResult<Option<Answer>> {
+    /// A table cannot be read, or not without waiting: see [`LentMap::blocking_clone_for`].
+    pub fn serve_query(&self, query: &Query, age: impl FnOnce() -> Duration) -> ReadResult<Option<Answer>> {
         let (map, index) = (&self.map, self.map.applied_index());
         Ok(match query {
             Query::Get { key } => Some(Answer::Got { index, found: map.get(key)? }),
@@ -90,9 +90,13 @@ impl LentMap {
 
     /// What `query` needs of this state, for a thread that may wait for the disk.
     #[must_use]
-    pub fn blocking(&self, query: &Query) -> Self {
+    pub fn blocking_clone_for(&self, query: &Query) -> Self {
         let snapshot = if let Query::Snapshot(request) = query { request.id() } else { None };
-        Self { map: self.map.blocking(), snapshots: self.snapshots.blocking(snapshot), ..*self }
+        Self {
+            map: self.map.blocking_clone(),
+            snapshots: self.snapshots.blocking_clone_of(snapshot),
+            ..*self
+        }
     }
 }
 
@@ -103,8 +107,8 @@ impl ClientMachine {
     }
 
     /// Records that a caller has read a lent map at `index`, so that no later read sees less.
-    pub fn has_read_lent(&mut self, index: Index) {
-        self.note_use();
-        self.saw_in_response(index);
+    pub fn record_lent_read(&mut self, index: Index) {
+        self.mark_cluster_used();
+        self.record_response_index(index);
     }
 }

@@ -8,15 +8,15 @@ use crate::wire::client::Refusal;
 
 impl ClientMachine {
     /// The presumed leader. For a read that any member may serve, the first attempt goes to the nearest server.
-    pub(super) fn server_for(&self, id: CallId) -> ServerId {
-        let holder = self.calls.get(id).and_then(|call| self.holders.of(&call.kind));
+    pub(super) fn choose_server(&self, id: CallId) -> ServerId {
+        let holder = self.calls.get(id).and_then(|call| self.holders.holder_for(&call.kind));
         if let Some(holder) = holder.filter(|holder| self.servers.is_up(*holder)) {
             return holder;
         }
         let first = self.calls.get(id).filter(|call| call.attempts.is_empty() && call.fallback.is_none());
         let near = first.and_then(|call| match call.kind {
-            CallKind::Stale { .. } => self.servers.local(self.now),
-            CallKind::ReadAt { first: FirstServer::Nearest, .. } => self.servers.nearest(self.now),
+            CallKind::Stale { .. } => self.servers.usable_local_node(self.now),
+            CallKind::ReadAt { first: FirstServer::Nearest, .. } => self.servers.nearest_usable(self.now),
             CallKind::ReadAt { .. }
             | CallKind::Read { .. }
             | CallKind::Write { .. }
@@ -27,7 +27,7 @@ impl ClientMachine {
     }
 
     /// Follows the redirect in a refusal. Returns the pause before the retry; `None`: retry at once.
-    pub(super) fn redirect(&mut self, server: ServerId, refusal: &Refusal) -> Option<Duration> {
+    pub(super) fn follow_redirect(&mut self, server: ServerId, refusal: &Refusal) -> Option<Duration> {
         let leader = match refusal {
             Refusal::NotLeader { leader } => *leader,
             Refusal::Busy
@@ -45,88 +45,88 @@ impl ClientMachine {
             | Refusal::NotAllowed => None,
         };
         // A server of 0.2.0 that follows another cluster's leader no longer keeps this client from changing cluster.
-        let failure = leader.and_then(|(_, address)| self.servers.unreached_at(address));
+        let failure = leader.and_then(|(_, address)| self.servers.connect_failure_at(address));
         if failure.is_some_and(|failure| failure.cause == ConnectFailureKind::OtherCluster) {
-            self.servers.doubt_cluster(server);
+            self.servers.treat_as_without_cluster_id(server);
         }
-        self.learn_soon();
-        self.servers.redirect(self.now, server, leader)
+        self.refresh_members_soon();
+        self.servers.follow_redirect(self.now, server, leader)
     }
 
-    /// A connection is up, and [`identify`](Self::identify) has accepted its server.
-    pub fn link_up(&mut self, now: Duration, server: ServerId) {
-        self.pass_to(now);
-        self.servers.link_up(server);
-        self.learn_soon();
-        self.pump();
+    /// A connection is up, and [`on_server_info`](Self::on_server_info) has accepted its server.
+    pub fn on_link_up(&mut self, now: Duration, server: ServerId) {
+        self.flush_and_advance_time(now);
+        self.servers.mark_connected(server);
+        self.refresh_members_soon();
+        self.send_ready_calls();
     }
 
     /// A connection could not be made.
-    pub fn connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
-        self.pass_to(now);
-        self.servers.connect_failed(self.now, server, why);
-        if self.servers.is_hopeless() {
-            self.give_up_hope();
+    pub fn on_connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
+        self.flush_and_advance_time(now);
+        self.servers.record_connect_failure(self.now, server, why);
+        if self.servers.have_all_failed_permanently() {
+            self.fail_unsent_calls();
         }
-        self.pump();
+        self.send_ready_calls();
     }
 
     /// No server accepts this client, and none will before the deadline: fails the unsent calls, except doubtful writes.
-    fn give_up_hope(&mut self) {
+    fn fail_unsent_calls(&mut self) {
         self.is_refused_by_all = true;
-        for id in self.calls.unsent() {
+        for id in self.calls.unsent_ids() {
             if let Some(call) =
                 self.calls.get_mut(id).filter(|call| !(call.doubtful && call.is_numbered_write()))
             {
                 // An earlier refusal would hide the reason, and suggest a retry.
                 call.fallback.take_if(|fallback| matches!(fallback, CallOutcome::NotDone(_)));
-                self.give_up(id);
+                self.end_without_response(id);
             }
         }
         self.servers.forget_failures();
     }
 
     /// A connection ended.
-    pub fn link_down(&mut self, now: Duration, server: ServerId) {
-        self.pass_to(now);
-        self.lose_link(server);
-        self.pump();
+    pub fn on_link_down(&mut self, now: Duration, server: ServerId) {
+        self.flush_and_advance_time(now);
+        self.mark_link_lost(server);
+        self.send_ready_calls();
     }
 
     /// A connection ended after its server had answered every request that reached it, so the others are not in doubt.
-    pub fn link_closed(&mut self, now: Duration, server: ServerId) {
-        self.pass_to(now);
+    pub fn on_link_closed_cleanly(&mut self, now: Duration, server: ServerId) {
+        self.flush_and_advance_time(now);
         self.split_all_batches();
-        for id in self.sent_to(server) {
+        for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id)
                 && let Some(request) = call.attempts.last().copied()
             {
-                call.rule_out(request);
+                call.rule_out_attempt(request);
                 self.requests.remove(&request);
             }
             self.calls.set_state(id, CallState::Ready);
         }
-        self.link_down(now, server);
+        self.on_link_down(now, server);
     }
 
     /// The calls that wait for a response from this server.
-    fn sent_to(&self, server: ServerId) -> Vec<CallId> {
+    fn calls_sent_to(&self, server: ServerId) -> Vec<CallId> {
         self.calls.iter().filter(|(_, call)| call.is_sent_to(server)).map(|(id, _)| id).collect()
     }
 
-    pub(super) fn lose_link(&mut self, server: ServerId) {
-        self.recall(server);
+    pub(super) fn mark_link_lost(&mut self, server: ServerId) {
+        self.requeue_calls_in_doubt(server);
         self.probes.remove(&server);
-        self.servers.link_down(self.now, server);
+        self.servers.mark_disconnected(self.now, server);
     }
 
     /// Calls that were sent to the server are in doubt, and ready to be sent again.
-    pub(super) fn recall(&mut self, server: ServerId) {
+    pub(super) fn requeue_calls_in_doubt(&mut self, server: ServerId) {
         self.split_all_batches();
         if self.opening.is_some_and(|opening| opening.server == server) {
             self.opening = None;
         }
-        for id in self.sent_to(server) {
+        for id in self.calls_sent_to(server) {
             if let Some(call) = self.calls.get_mut(id) {
                 call.doubtful = true;
             }
@@ -135,12 +135,12 @@ impl ClientMachine {
     }
 
     /// The last server, the in-process node, has stopped permanently: every call ends.
-    pub(super) fn stop_all(&mut self) {
-        for id in self.calls.unsent() {
+    pub(super) fn fail_calls_as_stopped(&mut self) {
+        for id in self.calls.unsent_ids() {
             if let Some(call) = self.calls.get_mut(id) {
-                call.set_back(CallOutcome::NotDone(Refusal::Stopping));
+                call.set_fallback(CallOutcome::NotDone(Refusal::Stopping));
             }
-            self.give_up(id);
+            self.end_without_response(id);
         }
     }
 }

@@ -27,56 +27,57 @@ pub(super) struct MemberRefresh {
 }
 
 impl MemberRefresh {
-    pub(super) fn due_at(&self) -> Option<Duration> {
+    pub(super) fn next_refresh_at(&self) -> Option<Duration> {
         self.due
     }
 }
 
 impl ClientMachine {
     /// Starts refreshing the list of servers periodically.
-    pub fn keep_up(&mut self) {
+    pub fn start_member_refresh(&mut self) {
         self.member_refresh.due = Some(self.now + REFRESH_INTERVAL);
     }
 
     /// Brings the next refresh forward, because the membership may have changed.
-    pub(super) fn learn_soon(&mut self) {
+    pub(super) fn refresh_members_soon(&mut self) {
         let soon = self.now + EARLY_REFRESH_DELAY;
         self.member_refresh.due = self.member_refresh.due.map(|due| due.min(soon));
     }
 
-    pub(super) fn learn_if_due(&mut self) {
+    pub(super) fn refresh_members_if_due(&mut self) {
         if self.member_refresh.due.is_none_or(|due| due > self.now) {
             return;
         }
         self.member_refresh.due = Some(self.now + REFRESH_INTERVAL);
-        self.stop_lesson();
+        self.cancel_member_refresh();
         // An unused client does not connect just to refresh the list.
         if !self.servers.any_is_up() {
             return;
         }
-        self.member_refresh.in_flight = Some(self.ask(self.now, self.now + REFRESH_TIMEOUT, Ask::Members));
+        self.member_refresh.in_flight =
+            Some(self.start_request(self.now, self.now + REFRESH_TIMEOUT, Ask::Members));
     }
 
     /// Cancels the refresh in flight, for which no caller waits.
-    pub(super) fn stop_lesson(&mut self) {
+    pub(super) fn cancel_member_refresh(&mut self) {
         if let Some(call) = self.member_refresh.in_flight.take() {
-            self.remove(call);
+            self.remove_call(call);
         }
     }
 
     /// Adds a member's address, even if the latest list lacks it.
-    pub fn meet(&mut self, member: &Address) {
+    pub fn add_server(&mut self, member: &Address) {
         self.servers.find_or_add(member);
     }
 
     /// The next list of members comes from another cluster, so its index is not comparable with the latest one.
-    pub(super) fn forget_members(&mut self) {
-        self.stop_lesson();
+    pub(super) fn reset_member_refresh(&mut self) {
+        self.cancel_member_refresh();
         self.member_refresh.latest = (0, 0);
     }
 
     /// Updates the list of servers from a server's list of members.
-    pub(super) fn learn(&mut self, members: &Members) {
+    pub(super) fn update_servers_from(&mut self, members: &Members) {
         let of = (members.era, members.index);
         if of < self.member_refresh.latest || members.members.is_empty() {
             return;
@@ -88,6 +89,6 @@ impl ClientMachine {
             address.socket().is_none_or(|socket| !socket.ip().is_unspecified() && socket.port() > 0)
         };
         let addresses = stay.filter_map(|member| member.address.clone()).filter(can_be_called);
-        self.servers.learn(&addresses.collect::<Vec<_>>());
+        self.servers.set_members(&addresses.collect::<Vec<_>>());
     }
 }

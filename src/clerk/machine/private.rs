@@ -15,51 +15,57 @@ impl ClientMachine {
     }
 
     /// When a request that is sent `at` this time is first checked for silence.
-    pub(super) fn first_check(&self, at: Duration) -> Duration {
+    pub(super) fn first_silence_check_at(&self, at: Duration) -> Duration {
         if self.is_private { NEVER } else { at + SILENCE_TIMEOUT }
     }
 
     /// Whether a call with this deadline needs no timer at all.
-    pub(super) fn waits_for_ever(&self, deadline: Duration) -> bool {
+    pub(super) fn needs_no_timer(&self, deadline: Duration) -> bool {
         self.is_private && deadline == NEVER
     }
 
     /// Takes the response to a write that has ended as unknown, and frees its sequence number. Otherwise a `Pending` that is held
     /// would block the window, and with it the writes that have no deadline, for ever.
-    pub(super) fn answered_late(&mut self, id: CallId, request: u64, body: Result<Answer, Refusal>) {
+    pub(super) fn on_response_to_parked_write(
+        &mut self,
+        id: CallId,
+        request: u64,
+        body: Result<Answer, Refusal>,
+    ) {
         let Some(call) = self.calls.get_mut(id) else { return };
         let index = body.as_ref().ok().and_then(Answer::index);
         match body {
             Ok(answer) => {
-                call.outcome = Some(Box::new(call.voided_by(&answer).unwrap_or(CallOutcome::Done(answer))))
+                call.outcome =
+                    Some(Box::new(call.outcome_if_voided(&answer).unwrap_or(CallOutcome::Done(answer))))
             }
             Err(Refusal::Lost) => return,
             Err(_) => {
-                call.rule_out(request);
+                call.rule_out_attempt(request);
                 if call.doubtful {
                     return;
                 }
                 // Without an outcome, the write starts anew when it is resumed.
-                call.outcome = call.refused_throughout().map(Box::new);
+                call.outcome = call.outcome_if_all_refused().map(Box::new);
             }
         }
         if let CallKind::Write { number, .. } = &mut call.kind
             && let Some(number) = number.take()
         {
-            self.numbers.resolved(number);
+            self.numbers.mark_resolved(number);
         }
-        index.into_iter().for_each(|index| self.saw_in_response(index));
+        index.into_iter().for_each(|index| self.record_response_index(index));
     }
 
     /// Removes a write that has ended as unknown, if its outcome has become known since.
-    pub fn take_outcome(&mut self, id: CallId) -> Option<CallOutcome> {
+    pub fn take_parked_outcome(&mut self, id: CallId) -> Option<CallOutcome> {
         let outcome = self.calls.get_mut(id)?.outcome.take()?;
-        self.remove(id);
+        self.remove_call(id);
         Some(*outcome)
     }
 
     /// What a call of a private map ends with at its deadline. A node that has not begun to serve is merely slow.
-    pub(super) fn without_a_cluster(&self, ending: CallOutcome) -> CallOutcome {
+    pub(super) fn outcome_for_private_map(&self, ending: CallOutcome) -> CallOutcome {
         match ending {
             CallOutcome::NotDone(Refusal::NotLeader { .. } | Refusal::Lost | Refusal::AdminRequest(_))
                 if self.is_private =>

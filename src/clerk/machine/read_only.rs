@@ -9,7 +9,7 @@ impl ClientMachine {
     pub fn refuse_writes(&mut self) {
         self.is_read_only = true;
         // A batch takes its writes past the check.
-        self.use_batches(false);
+        self.set_batching(false);
     }
 }
 

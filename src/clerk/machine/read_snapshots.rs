@@ -25,13 +25,13 @@ pub(super) struct ReadSnapshotHolders {
 
 impl ReadSnapshotHolders {
     /// The server that holds the read snapshot which this call needs.
-    pub(super) fn of(&self, call: &CallKind) -> Option<ServerId> {
-        self.held.get(&request(call)?.id()?).copied()
+    pub(super) fn holder_for(&self, call: &CallKind) -> Option<ServerId> {
+        self.held.get(&read_snapshot_request(call)?.id()?).copied()
     }
 
     /// Records an attempt of a call.
-    pub(super) fn asked(&mut self, call: &CallKind, attempt: u64) {
-        if let Some(SnapshotRequest::Open { token }) = request(call) {
+    pub(super) fn record_request(&mut self, call: &CallKind, attempt: u64) {
+        if let Some(SnapshotRequest::Open { token }) = read_snapshot_request(call) {
             self.opening.insert(attempt, *token);
             if self.opening.len() > HOLDERS_MAX {
                 self.opening.pop_first();
@@ -40,16 +40,20 @@ impl ReadSnapshotHolders {
     }
 
     /// The snapshot that this response has opened, whether or not its call still waits.
-    pub(super) fn opened(&mut self, attempt: u64, body: &Result<Answer, Refusal>) -> Option<ReadSnapshotId> {
+    pub(super) fn take_opened_snapshot(
+        &mut self,
+        attempt: u64,
+        body: &Result<Answer, Refusal>,
+    ) -> Option<ReadSnapshotId> {
         let token = self.opening.remove(&attempt)?;
         let Ok(Answer::Snapshot { index, response: SnapshotResponse::Opened }) = body else { return None };
         Some(ReadSnapshotId { index: *index, token })
     }
 
     /// Records a server's response to a call.
-    pub(super) fn answered(&mut self, call: &CallKind, server: ServerId, answer: &Answer) {
+    pub(super) fn record_response(&mut self, call: &CallKind, server: ServerId, answer: &Answer) {
         if let Answer::Snapshot { index, response: SnapshotResponse::Opened } = answer
-            && let Some(SnapshotRequest::Open { token }) = request(call)
+            && let Some(SnapshotRequest::Open { token }) = read_snapshot_request(call)
         {
             self.held.insert(ReadSnapshotId { index: *index, token: *token }, server);
             if self.held.len() > HOLDERS_MAX {
@@ -59,8 +63,8 @@ impl ReadSnapshotHolders {
     }
 
     /// Records the end of a call, with or without a response.
-    pub(super) fn ended(&mut self, call: &CallKind) {
-        if let Some(SnapshotRequest::Close(id)) = request(call) {
+    pub(super) fn record_call_end(&mut self, call: &CallKind) {
+        if let Some(SnapshotRequest::Close(id)) = read_snapshot_request(call) {
             self.held.remove(id);
         }
     }
@@ -68,40 +72,45 @@ impl ReadSnapshotHolders {
 
 impl ClientMachine {
     /// Closes the snapshots that were opened with `token`, except the one that the caller has got.
-    pub fn close_snapshots(&mut self, now: Duration, token: u64, except: Option<ReadSnapshotId>) {
-        self.pass_to(now);
+    pub fn close_surplus_read_snapshots(
+        &mut self,
+        now: Duration,
+        token: u64,
+        except: Option<ReadSnapshotId>,
+    ) {
+        self.flush_and_advance_time(now);
         let is_surplus = |id: &ReadSnapshotId| id.token == token && Some(*id) != except;
         let surplus: Vec<_> = self.holders.held.keys().copied().filter(is_surplus).collect();
-        surplus.into_iter().for_each(|id| self.close_snapshot(id));
+        surplus.into_iter().for_each(|id| self.close_read_snapshot(id));
     }
 
     /// Closes a snapshot that `server` has just opened, unless a call has taken it.
-    pub(super) fn close_unless_taken(&mut self, server: ServerId, id: ReadSnapshotId) {
+    pub(super) fn close_read_snapshot_if_unused(&mut self, server: ServerId, id: ReadSnapshotId) {
         match self.holders.held.get(&id) {
             Some(holder) if *holder == server => {}
             // Two servers hold the same state, and a call would go to the other one.
             Some(_) => {
-                let request = Request { id: self.draw_request(), body: Ask::Stale(closing(id)) };
+                let request = Request { id: self.next_request_id(), body: Ask::Stale(close_query(id)) };
                 self.outputs.push(Output::Send(server, request));
             }
             None => {
                 self.holders.held.insert(id, server);
-                self.close_snapshot(id);
+                self.close_read_snapshot(id);
             }
         }
     }
 
-    fn close_snapshot(&mut self, id: ReadSnapshotId) {
+    fn close_read_snapshot(&mut self, id: ReadSnapshotId) {
         let deadline = if self.is_private { NEVER } else { self.now + CLOSE_TIMEOUT };
-        self.read(self.now, deadline, closing(id), Reads::Any);
+        self.start_read(self.now, deadline, close_query(id), Reads::Any);
     }
 }
 
-fn closing(id: ReadSnapshotId) -> Query {
+fn close_query(id: ReadSnapshotId) -> Query {
     Query::Snapshot(SnapshotRequest::Close(id).into())
 }
 
-fn request(call: &CallKind) -> Option<&SnapshotRequest> {
+fn read_snapshot_request(call: &CallKind) -> Option<&SnapshotRequest> {
     match call {
         CallKind::Read { query, .. } | CallKind::ReadAt { query, .. } | CallKind::Stale { query, .. } => {
             if let Query::Snapshot(request) = query {

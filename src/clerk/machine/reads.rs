@@ -33,8 +33,8 @@ pub enum Reads {
 
 impl ClientMachine {
     /// Starts a read.
-    pub fn read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
-        let is_within = |age| self.read_floor().is_within(age, now);
+    pub fn start_read(&mut self, now: Duration, deadline: Duration, query: Query, reads: Reads) -> CallId {
+        let is_within = |age| self.read_floor().is_fresher_than(age, now);
         let kind = match (&query, reads) {
             // A watch or mirror continues from its own index. The leader is the first to know of a change.
             (Query::WatchRequest(watch), _) if watch.through != LoadedThrough::Nothing => {
@@ -52,16 +52,16 @@ impl ClientMachine {
             }
             (_, Reads::Any) => CallKind::Stale { query, seen: self.seen, behind: Vec::new() },
         };
-        self.begin(now, deadline, kind)
+        self.start_call(now, deadline, kind)
     }
 
     /// The highest log index known to this client.
-    pub fn seen(&self) -> Index {
+    pub fn highest_seen_index(&self) -> Index {
         self.seen
     }
 
     /// Records a log index that another client has seen.
-    pub fn saw(&mut self, index: Index) {
+    pub fn raise_seen_index(&mut self, index: Index) {
         if index > self.seen_in_responses {
             self.first_since_saw = CallId(self.next_call);
         }
@@ -69,15 +69,15 @@ impl ClientMachine {
     }
 
     /// Records that a response reflects the state at `index`.
-    pub(super) fn saw_in_response(&mut self, index: Index) {
+    pub(super) fn record_response_index(&mut self, index: Index) {
         // This client's own response says nothing about an index that came from another client.
         self.found_no_fresh_server &= self.seen_in_responses < self.seen && index < self.seen;
         (self.seen, self.seen_in_responses) = (self.seen.max(index), self.seen_in_responses.max(index));
     }
 
-    /// As [`saw_in_response`](Self::saw_in_response), with what follows if the call is a read.
-    pub(super) fn told_of(&mut self, id: CallId, index: Index) {
-        self.saw_in_response(index);
+    /// As [`record_response_index`](Self::record_response_index), with what follows if the call is a read.
+    pub(super) fn record_call_result_index(&mut self, id: CallId, index: Index) {
+        self.record_response_index(index);
         match self.calls.get(id).map(|call| &call.kind) {
             Some(CallKind::Read { begun, .. }) => {
                 self.confirmed = self.confirmed.max(Some(*begun));
@@ -98,9 +98,9 @@ impl ClientMachine {
 
     /// Retries a stale read elsewhere, because the server has not applied all that this client has seen. If no server has in
     /// time, the newest stale response is returned, so that the survivors of a quorum loss stay readable.
-    pub(super) fn look_for_newer(&mut self, server: ServerId, id: CallId, older: Answer) {
+    pub(super) fn retry_stale_read_elsewhere(&mut self, server: ServerId, id: CallId, older: Answer) {
         let Some(call) = self.calls.get_mut(id) else { return };
-        let held = call.older_answer().and_then(Answer::index);
+        let held = call.stale_response().and_then(Answer::index);
         if held <= older.index() {
             call.fallback = Some(CallOutcome::Done(older));
         }
@@ -114,33 +114,33 @@ impl ClientMachine {
             self.calls.set_deadline(id, self.now + CATCH_UP_TIMEOUT.min(left / 2));
         }
         if self.found_no_fresh_server {
-            return self.ask_the_connected(id);
+            return self.try_next_connected_server(id);
         }
         if server != self.servers.current() {
             return self.calls.set_state(id, CallState::Ready);
         }
-        self.servers.leave(self.now, server);
-        self.pause_longer(id);
+        self.servers.switch_away_from(self.now, server);
+        self.back_off(id);
     }
 
     /// Tries each connected server once, without waiting for a catch-up. Connections that come up meanwhile serve later reads.
-    fn ask_the_connected(&mut self, id: CallId) {
+    fn try_next_connected_server(&mut self, id: CallId) {
         let Some(Call { kind: CallKind::Stale { behind, .. }, .. }) = self.calls.get(id) else { return };
-        if self.servers.turn_to_another(self.now, behind) {
+        if self.servers.switch_to_connected_except(self.now, behind) {
             return self.calls.set_state(id, CallState::Ready);
         }
-        self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
-        self.give_up(id);
+        self.outputs.extend(self.servers.all_due_to_connect(self.now).map(Output::Connect));
+        self.end_without_response(id);
     }
 
     /// A stale read that ends with a lagging response has tried every server, so the next one skips the wait.
-    pub(super) fn nobody_has_more(&mut self, id: CallId, ending: &CallOutcome) {
+    pub(super) fn note_if_all_servers_lag(&mut self, id: CallId, ending: &CallOutcome) {
         if let Some(Call { kind: CallKind::Stale { seen, .. }, .. }) = self.calls.get(id)
             && matches!(ending, CallOutcome::Done(_))
             && self.seen == *seen
         {
             self.found_no_fresh_server = true;
-            self.servers.turn_to_another(self.now, &[]);
+            self.servers.switch_to_connected_except(self.now, &[]);
         }
     }
 }

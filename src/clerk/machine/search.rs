@@ -16,21 +16,21 @@ use crate::wire::client::{Answer, Ask, Query, Refusal, Request, ServerTiming};
 
 impl ClientMachine {
     /// Records which node a server is, and its timing if it reports one. Call it for each new connection.
-    pub fn greeted(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
-        self.servers.greeted(server, node, timing);
+    pub fn on_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
+        self.servers.record_welcome(server, node, timing);
     }
 
     /// Probes the other servers, if the current one has been silent for long enough.
-    pub(super) fn search_if_due(&mut self) {
+    pub(super) fn search_for_leader_if_due(&mut self) {
         let Some(after) = self.servers.take_due_search(self.now) else { return };
         // A server that answers is looked at again later, without a walk over the calls.
-        let heard = Some(self.servers.current_heard()).filter(|heard| self.now < *heard + after);
+        let heard = Some(self.servers.current_last_response_at()).filter(|heard| self.now < *heard + after);
         match heard.or_else(|| self.silent_since()) {
             Some(since) if self.now < since + after => {
                 self.probes.clear();
-                self.servers.search_at(since + after);
+                self.servers.schedule_search(since + after);
             }
-            Some(since) if self.now < since + SILENCE_TIMEOUT => self.probe(),
+            Some(since) if self.now < since + SILENCE_TIMEOUT => self.probe_other_servers(),
             Some(_) | None => self.probes.clear(),
         }
     }
@@ -42,40 +42,42 @@ impl ClientMachine {
             CallState::Sent { server, at, .. } => (server == current).then_some(at),
             CallState::Ready | CallState::Pausing(_) | CallState::Blocked | CallState::Parked => None,
         });
-        let batch = self.batches.due_at().map(|due| due.saturating_sub(SILENCE_TIMEOUT));
+        let batch = self.batches.next_timeout_at().map(|due| due.saturating_sub(SILENCE_TIMEOUT));
         let opening = self.opening.filter(|opening| opening.server == current).map(|opening| opening.at);
         // Calls with short deadlines may all have ended.
-        let ended = self.servers.current_asked().filter(|asked| self.now < *asked + SILENCE_TIMEOUT);
+        let ended = self.servers.current_awaited_since().filter(|asked| self.now < *asked + SILENCE_TIMEOUT);
         let oldest = calls.chain(batch).chain(opening).chain(ended).min()?;
-        Some(oldest.max(self.servers.current_heard()))
+        Some(oldest.max(self.servers.current_last_response_at()))
     }
 
-    fn probe(&mut self) {
-        self.outputs.extend(self.servers.connect_all(self.now).map(Output::Connect));
-        for server in self.servers.other_nodes() {
+    fn probe_other_servers(&mut self) {
+        self.outputs.extend(self.servers.all_due_to_connect(self.now).map(Output::Connect));
+        for server in self.servers.other_connected_nodes() {
             if !self.probes.contains_key(&server) {
-                let id = self.draw_request();
+                let id = self.next_request_id();
                 self.probes.insert(server, id);
                 self.outputs.push(Output::Send(server, Request { id, body: Ask::Read(Query::Len) }));
             }
         }
-        self.servers.search_at(self.now + self.servers.pace().no_leader_pause);
+        self.servers.schedule_search(self.now + self.servers.retry_timing().no_leader_pause);
     }
 
     /// Handles the response to a probe.
-    pub(super) fn probed(&mut self, server: ServerId, body: &Result<Answer, Refusal>) {
+    pub(super) fn on_probe_response(&mut self, server: ServerId, body: &Result<Answer, Refusal>) {
         self.probes.remove(&server);
         match body {
             Ok(_) if self.is_successor(server) => {
                 sometimes!("a clerk found the successor of a silent leader");
                 self.probes.clear();
-                self.recall(self.servers.current());
-                self.servers.succeed(self.now, server);
-                self.learn_soon();
+                self.requeue_calls_in_doubt(self.servers.current());
+                self.servers.switch_to_new_leader(self.now, server);
+                self.refresh_members_soon();
             }
             // A follower's word may be stale, so the node that it names is only probed.
-            Err(Refusal::NotLeader { leader: Some((node, address)) }) if !self.servers.knows(*node) => {
-                self.meet(&(*address).into());
+            Err(Refusal::NotLeader { leader: Some((node, address)) })
+                if !self.servers.is_connected_to_node(*node) =>
+            {
+                self.add_server(&(*address).into());
             }
             Ok(_) | Err(_) => {}
         }
@@ -83,8 +85,8 @@ impl ClientMachine {
 
     /// Whether the current server is still silent, and `server` another node.
     fn is_successor(&self, server: ServerId) -> bool {
-        let waited = self.silent_since().zip(self.servers.pace().search_after);
+        let waited = self.silent_since().zip(self.servers.retry_timing().search_after);
         waited.is_some_and(|(since, after)| since + after <= self.now)
-            && self.servers.other_nodes().contains(&server)
+            && self.servers.other_connected_nodes().contains(&server)
     }
 }

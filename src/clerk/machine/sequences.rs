@@ -33,24 +33,24 @@ impl SequenceNumbers {
     }
 
     /// The open session.
-    pub fn id(&self) -> Option<SessionId> {
+    pub fn session_id(&self) -> Option<SessionId> {
         self.id
     }
 
     /// Whether a session is open.
-    pub fn is_open(&self) -> bool {
+    pub fn has_session(&self) -> bool {
         self.id.is_some()
     }
 
     /// Starts a new session, whose numbers begin at a random point in the lowest quarter of the `u64` range.
-    pub fn open(&mut self, id: SessionId) {
+    pub fn open_session(&mut self, id: SessionId) {
         self.id = Some(id);
         self.next = 1 + (self.random.0)() / 4;
         self.unresolved.clear();
     }
 
     /// The session `id` has expired or was closed. A newer session stays open.
-    pub fn ended(&mut self, id: SessionId) {
+    pub fn end_session(&mut self, id: SessionId) {
         if self.id == Some(id) {
             self.id = None;
             self.unresolved.clear();
@@ -58,21 +58,25 @@ impl SequenceNumbers {
     }
 
     /// How many numbers could be drawn now.
-    pub fn room(&self) -> u64 {
-        if self.id.is_some() { (self.low() + self.window).saturating_sub(self.next) } else { 0 }
+    pub fn free_window(&self) -> u64 {
+        if self.id.is_some() {
+            (self.lowest_unresolved_sequence() + self.window).saturating_sub(self.next)
+        } else {
+            0
+        }
     }
 
     /// The next number, if a session is open and its window has room.
-    pub fn draw(&mut self, call: CallId) -> Option<RequestId> {
-        let session = self.id.filter(|_| self.room() > 0)?;
+    pub fn assign_next(&mut self, call: CallId) -> Option<RequestId> {
+        let session = self.id.filter(|_| self.free_window() > 0)?;
         let sequence = self.next;
         self.next += 1;
         self.unresolved.insert(sequence, call);
-        Some(RequestId { session, sequence, acked_below: self.low() })
+        Some(RequestId { session, sequence, acked_below: self.lowest_unresolved_sequence() })
     }
 
     /// The caller has the outcome of this number's write, or has dropped it: it will not be sent again.
-    pub fn resolved(&mut self, number: RequestId) {
+    pub fn mark_resolved(&mut self, number: RequestId) {
         if self.id == Some(number.session) {
             self.unresolved.remove(&number.sequence);
         }
@@ -80,25 +84,25 @@ impl SequenceNumbers {
 
     /// All numbers of this session below the result are resolved. For an earlier session, the value from when `number` was drawn.
     pub fn acked_below(&self, number: RequestId) -> u64 {
-        if self.id == Some(number.session) { self.low() } else { number.acked_below }
+        if self.id == Some(number.session) { self.lowest_unresolved_sequence() } else { number.acked_below }
     }
 
     /// Whether later writes have used up so much of the window that this number will soon hold them up.
-    pub fn is_outrun(&self, number: RequestId) -> bool {
+    pub fn will_block_window(&self, number: RequestId) -> bool {
         self.id == Some(number.session) && self.next.saturating_sub(number.sequence) >= OUTRUN_BY
     }
 
     /// The call with the lowest unresolved number, which keeps the window from advancing.
-    pub fn lowest(&self) -> Option<CallId> {
+    pub fn lowest_unresolved_call(&self) -> Option<CallId> {
         self.unresolved.iter().next().map(|(_, call)| *call)
     }
 
     /// The call with the highest unresolved number.
-    pub fn highest(&self) -> Option<CallId> {
+    pub fn highest_unresolved_call(&self) -> Option<CallId> {
         self.unresolved.iter().next_back().map(|(_, call)| *call)
     }
 
-    fn low(&self) -> u64 {
+    fn lowest_unresolved_sequence(&self) -> u64 {
         self.unresolved.iter().next().map_or(self.next, |(sequence, _)| sequence)
     }
 }

@@ -103,7 +103,7 @@ struct RedirectHistory {
 
 impl RedirectHistory {
     /// The server does not lead, and names `leader`. If that is whom it was taken for, the leader's address is wrong.
-    fn refused(&mut self, now: Duration, leader: Option<NodeId>) {
+    fn record_refusal(&mut self, now: Duration, leader: Option<NodeId>) {
         let Some(named) = self.named.take() else { return };
         let first = self
             .refused_between
@@ -179,7 +179,7 @@ impl Server {
         }
     }
 
-    fn is_at(&self, address: &Address) -> bool {
+    fn has_address(&self, address: &Address) -> bool {
         let own = match &self.address {
             ServerAddress::Local { alias } => alias.as_ref(),
             ServerAddress::Remote(own) => Some(own),
@@ -188,7 +188,7 @@ impl Server {
     }
 
     /// Whether the server is connected, and has this client's cluster id or is too old to report one.
-    fn is_up_for_us(&self) -> bool {
+    fn is_up_in_our_cluster(&self) -> bool {
         self.link == LinkState::Up && self.cluster != NodeCluster::NoId
     }
 
@@ -197,7 +197,7 @@ impl Server {
     }
 
     /// Whether the server is unreachable from this client. A redirect to it then goes to the next server in the list instead.
-    fn leads_nowhere(&self, now: Duration, stagger: Duration) -> bool {
+    fn is_unreachable(&self, now: Duration, stagger: Duration) -> bool {
         match self.link {
             LinkState::Up => false,
             LinkState::Gone => true,
@@ -209,7 +209,7 @@ impl Server {
     }
 
     /// Whether the server awaits a reconnect. A redirect to it then needs a pause, to avoid a busy loop.
-    fn waits_to_retry(&self) -> bool {
+    fn awaits_reconnect(&self) -> bool {
         matches!(self.link, LinkState::Down { retry_at } if retry_at > Duration::ZERO)
     }
 }
@@ -247,7 +247,7 @@ impl Servers {
     }
 
     /// Whether the current server has responded recently.
-    pub fn current_answers(&self, now: Duration) -> bool {
+    pub fn current_responded_recently(&self, now: Duration) -> bool {
         let lately = |server: &Server| now < server.last_response_at + SILENCE_TIMEOUT;
         self.current_is_up() && self.list.get(self.current).is_some_and(lately)
     }
@@ -258,12 +258,12 @@ impl Servers {
     }
 
     /// Whether no server will ever be connected again.
-    pub fn all_gone(&self) -> bool {
+    pub fn are_all_gone(&self) -> bool {
         self.list.iter().all(|server| server.link == LinkState::Gone)
     }
 
     /// The in-process node, if it is up and not suspect.
-    pub fn local(&self, now: Duration) -> Option<ServerId> {
+    pub fn usable_local_node(&self, now: Duration) -> Option<ServerId> {
         let usable = |server: &Server| {
             matches!(server.address, ServerAddress::Local { .. })
                 && server.link == LinkState::Up
@@ -273,7 +273,7 @@ impl Servers {
     }
 
     /// The first server in the list that is up and not suspect. The in-process node comes first, then the servers as listed.
-    pub fn nearest(&self, now: Duration) -> Option<ServerId> {
+    pub fn nearest_usable(&self, now: Duration) -> Option<ServerId> {
         self.list
             .iter()
             .position(|server| server.link == LinkState::Up && !server.is_suspect(now))
@@ -289,17 +289,17 @@ impl Servers {
     }
 
     /// Records the address that the server's name resolved to.
-    pub fn found_at(&mut self, server: ServerId, address: SocketAddr) {
+    pub fn set_resolved_address(&mut self, server: ServerId, address: SocketAddr) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.found_at = Some(address);
         }
     }
 
     /// Takes the full list of members. A disconnected server that is not in it is dropped, unless it is an initial server.
-    pub fn learn(&mut self, members: &[Address]) {
+    pub fn set_members(&mut self, members: &[Address]) {
         for server in self.list.iter_mut().filter(|server| !server.is_initial) {
             if matches!(server.link, LinkState::Down { .. })
-                && !members.iter().any(|member| server.is_at(member))
+                && !members.iter().any(|member| server.has_address(member))
             {
                 server.link = LinkState::Gone;
             }
@@ -310,7 +310,7 @@ impl Servers {
     }
 
     /// Records a response from the server.
-    pub fn heard(&mut self, now: Duration, server: ServerId) {
+    pub fn record_response(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.last_response_at = now;
             found.awaited_since = None;
@@ -321,40 +321,45 @@ impl Servers {
 
     /// Records a "busy" response. A node whose main loop hangs responds so for ever, leader or not, so the next server is tried
     /// after a while. The server does not become suspect, so one redirect leads back to a leader that is merely busy.
-    pub fn heard_busy(&mut self, now: Duration, server: ServerId) {
+    pub fn record_busy_response(&mut self, now: Duration, server: ServerId) {
         let since = self.list.get(server.0).and_then(|found| found.busy_since).unwrap_or(now);
-        self.heard(now, server);
+        self.record_response(now, server);
         if since + ATTEMPT_TIMEOUT <= now {
             sometimes!("a clerk left a server that stayed busy");
-            self.leave(now, server);
+            self.switch_away_from(now, server);
         } else if let Some(found) = self.list.get_mut(server.0) {
             found.busy_since = Some(since);
         }
     }
 
     /// Records that a request was sent to the server.
-    pub fn asked(&mut self, now: Duration, server: ServerId) {
+    pub fn record_request(&mut self, now: Duration, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.awaited_since.get_or_insert(now);
         }
-        self.expect_response(now);
+        self.schedule_search_after_request(now);
     }
 
     /// Records that a request to the server was abandoned. Calls with short deadlines may each end before the server has been
     /// silent long enough to be suspect, so the silence is measured across calls.
-    pub fn gave_up(&mut self, now: Duration, server: ServerId) {
+    pub fn record_abandoned_request(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         if found.awaited_since.is_some_and(|awaited_since| awaited_since + SILENCE_TIMEOUT <= now) {
             sometimes!("a clerk left a server that was silent to all its calls");
             found.suspect_until = now + SUSPECT_DURATION;
             found.awaited_since = None;
-            self.leave(now, server);
+            self.switch_away_from(now, server);
         }
     }
 
     /// When to check again on an unanswered request that was sent at `at`. A server that answers other requests gets more time,
     /// and a silent one becomes suspect. `None`: resend the request to another server.
-    pub fn patience(&mut self, now: Duration, server: ServerId, at: Duration) -> Option<Duration> {
+    pub fn next_attempt_check_at(
+        &mut self,
+        now: Duration,
+        server: ServerId,
+        at: Duration,
+    ) -> Option<Duration> {
         let found = self.list.get_mut(server.0)?;
         let silent_at = found.last_response_at.max(at) + SILENCE_TIMEOUT;
         if silent_at <= now {
@@ -366,7 +371,7 @@ impl Servers {
     }
 
     /// If `server` is the current server, switches to the next one, preferably to one that is not suspect.
-    pub fn leave(&mut self, now: Duration, server: ServerId) {
+    pub fn switch_away_from(&mut self, now: Duration, server: ServerId) {
         if self.current == server.0 {
             let count = self.list.len().max(1);
             let mut others = (1..=count).map(|step| (server.0 + step) % count);
@@ -376,7 +381,7 @@ impl Servers {
     }
 
     /// Switches to a connected server that is not in `than`, preferring the current one. Returns false if there is none.
-    pub fn turn_to_another(&mut self, now: Duration, than: &[ServerId]) -> bool {
+    pub fn switch_to_connected_except(&mut self, now: Duration, than: &[ServerId]) -> bool {
         let count = self.list.len();
         let mut others = (0..count).map(|step| (self.current + step) % count);
         let is_another = |at: &usize| {
@@ -389,33 +394,33 @@ impl Servers {
     }
 
     /// Follows a redirect. Returns the pause before the retry; `None`: retry at once.
-    pub fn redirect(
+    pub fn follow_redirect(
         &mut self,
         now: Duration,
         from: ServerId,
         leader: Option<(NodeId, SocketAddr)>,
     ) -> Option<Duration> {
         if let Some(refusing) = self.list.get_mut(from.0) {
-            refusing.redirects.refused(now, leader.map(|(id, _)| id));
+            refusing.redirects.record_refusal(now, leader.map(|(id, _)| id));
         }
         if let Some((id, address)) = leader
             && let Some(at) = self.find_or_add(&address.into())
             && at != from.0
             && let Some(found) = self.list.get_mut(at)
             && !found.is_suspect(now)
-            && !found.leads_nowhere(now, self.retry_timing.stagger)
+            && !found.is_unreachable(now, self.retry_timing.stagger)
             && found.redirects.ignored_until <= now
         {
             (self.current, found.redirects.named) = (at, Some(id));
-            return found.waits_to_retry().then_some(self.retry_timing.no_leader_pause);
+            return found.awaits_reconnect().then_some(self.retry_timing.no_leader_pause);
         }
-        self.leave(now, from);
+        self.switch_away_from(now, from);
         Some(self.retry_timing.no_leader_pause)
     }
 
     pub(in crate::clerk) fn find_or_add(&mut self, address: &Address) -> Option<usize> {
         let is_forgotten = |server: &Server| !server.is_initial && server.link == LinkState::Gone;
-        let known = self.list.iter().position(|server| server.is_at(address) && !is_forgotten(server));
+        let known = self.list.iter().position(|server| server.has_address(address) && !is_forgotten(server));
         known.or_else(|| {
             let new = Server::new(ServerAddress::Remote(address.clone()), false);
             if let Some((at, place)) =

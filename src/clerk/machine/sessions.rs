@@ -18,20 +18,24 @@ pub(super) struct SessionOpening {
 
 impl ClientMachine {
     /// Opens a session if blocked writes need one, with one request at a time.
-    pub(super) fn open_session(&mut self) {
-        let wanted = self.calls.first_blocked().is_some() && !self.numbers.is_open();
+    pub(super) fn open_session_if_needed(&mut self) {
+        let wanted = self.calls.first_blocked().is_some() && !self.numbers.has_session();
         if !wanted || self.opening.is_some() || self.now < self.open_not_before {
             return;
         }
-        let (request, server) = (self.draw_request(), self.servers.current());
-        self.opening =
-            Some(SessionOpening { request, server, at: self.now, check: self.first_check(self.now) });
-        self.servers.expect_response(self.now);
+        let (request, server) = (self.next_request_id(), self.servers.current());
+        self.opening = Some(SessionOpening {
+            request,
+            server,
+            at: self.now,
+            check: self.first_silence_check_at(self.now),
+        });
+        self.servers.schedule_search_after_request(self.now);
         self.outputs.push(Output::Send(server, Request { id: request, body: Ask::Open }));
     }
 
     /// When the open request is to be checked, or may be retried.
-    pub(super) fn opening_due_at(&self) -> Option<Duration> {
+    pub(super) fn session_open_due_at(&self) -> Option<Duration> {
         match self.opening {
             Some(opening) => Some(opening.check),
             None => {
@@ -41,45 +45,45 @@ impl ClientMachine {
         }
     }
 
-    pub(super) fn check_opening(&mut self) {
+    pub(super) fn check_session_open_timeout(&mut self) {
         let Some(opening) = self.opening.as_mut().filter(|opening| opening.check <= self.now) else { return };
         let server = opening.server;
-        match self.servers.patience(self.now, server, opening.at) {
+        match self.servers.next_attempt_check_at(self.now, server, opening.at) {
             Some(check) => opening.check = check,
             None => {
-                self.set_opening_aside();
-                self.servers.leave(self.now, server);
+                self.abandon_session_open();
+                self.servers.switch_away_from(self.now, server);
             }
         }
     }
 
     /// Stops waiting for the open request. Its response may still arrive.
-    fn set_opening_aside(&mut self) {
+    fn abandon_session_open(&mut self) {
         if self.opening.take().is_some() {
             sometimes!("a clerk opened a session twice, for the answer was late");
         }
     }
 
-    pub(super) fn opening_unsent(&mut self, request: u64) {
+    pub(super) fn on_session_open_unsent(&mut self, request: u64) {
         if self.opening.is_some_and(|opening| opening.request == request) {
             self.opening = None;
             self.open_not_before = self.now + BUSY_BACKOFF.0;
         }
     }
 
-    pub(super) fn opened(&mut self, server: ServerId, body: Result<Answer, Refusal>) {
+    pub(super) fn on_session_open_response(&mut self, server: ServerId, body: Result<Answer, Refusal>) {
         match body {
             Ok(Answer::Opened { session }) => self.begin_session(session),
-            Ok(_) => self.servers.leave(self.now, server),
+            Ok(_) => self.servers.switch_away_from(self.now, server),
             Err(Refusal::NoSpace) => {
                 self.open_not_before = self.now + BUSY_BACKOFF.1;
-                self.refuse_blocked(&Refusal::NoSpace);
+                self.fail_blocked_writes(&Refusal::NoSpace);
             }
             Err(refusal @ (Refusal::SessionTableFull | Refusal::Stopping)) if self.is_private => {
-                self.refuse_blocked(&refusal);
+                self.fail_blocked_writes(&refusal);
             }
             Err(refusal) => {
-                let pause = self.redirect(server, &refusal).unwrap_or(Duration::ZERO);
+                let pause = self.follow_redirect(server, &refusal).unwrap_or(Duration::ZERO);
                 let pause = if refusal == Refusal::SessionTableFull { BUSY_BACKOFF.1 } else { pause };
                 self.open_not_before = self.now + pause;
                 self.open_refusal = Some(refusal);
@@ -88,39 +92,39 @@ impl ClientMachine {
     }
 
     fn begin_session(&mut self, session: SessionId) {
-        self.numbers.open(session);
+        self.numbers.open_session(session);
         self.open_refusal = None;
     }
 
     /// The first session to arrive is used. A surplus one is closed on a best-effort basis, as it would expire anyway.
-    pub(super) fn opened_late(&mut self, server: ServerId, session: SessionId) {
-        if self.numbers.is_open() {
-            let id = self.draw_request();
+    pub(super) fn on_late_session(&mut self, server: ServerId, session: SessionId) {
+        if self.numbers.has_session() {
+            let id = self.next_request_id();
             self.outputs.push(Output::Send(server, Request { id, body: Ask::Close { session } }));
         } else {
             self.begin_session(session);
-            self.set_opening_aside();
+            self.abandon_session_open();
         }
     }
 
     /// Fails the writes that were never sent, where waiting would not get them a session.
-    fn refuse_blocked(&mut self, refusal: &Refusal) {
+    fn fail_blocked_writes(&mut self, refusal: &Refusal) {
         while let Some(id) = self.calls.first_blocked() {
-            self.finish(id, CallOutcome::NotDone(refusal.clone()));
+            self.finish_call(id, CallOutcome::NotDone(refusal.clone()));
         }
     }
 
-    pub(super) fn closed(&mut self, id: CallId) {
+    pub(super) fn on_session_closed(&mut self, id: CallId) {
         if let Some(Call { kind: CallKind::Close(Some(session)), .. }) = self.calls.get(id) {
-            self.numbers.ended(*session);
+            self.numbers.end_session(*session);
         }
-        self.finish(id, CallOutcome::Done(Answer::Closed));
+        self.finish_call(id, CallOutcome::Done(Answer::Closed));
     }
 
     /// The request that closes the session of a dropped client, if a session is open and the current server is connected.
-    pub fn farewell(&mut self) -> Option<(ServerId, Request)> {
-        let session = self.numbers.id().filter(|_| self.servers.current_is_up())?;
-        self.numbers.ended(session);
+    pub fn take_close_session_request(&mut self) -> Option<(ServerId, Request)> {
+        let session = self.numbers.session_id().filter(|_| self.servers.current_is_up())?;
+        self.numbers.end_session(session);
         Some((self.servers.current(), Request { id: self.next_request, body: Ask::Close { session } }))
     }
 }

@@ -11,12 +11,12 @@ use crate::wire::turn::{Ticket, TurnRequest};
 
 impl ClientMachine {
     /// Starts a read of the leader's state that asks no quorum. A commit or a confirmed read must check its result.
-    pub fn read_at_leader(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
-        self.ask(now, deadline, Ask::ReadAtLeader { at_least: self.seen, query })
+    pub fn start_unconfirmed_read(&mut self, now: Duration, deadline: Duration, query: Query) -> CallId {
+        self.start_request(now, deadline, Ask::ReadAtLeader { at_least: self.seen, query })
     }
 
     /// Starts a transaction that ends this turn. Others wait for it, so it gets the next free sequence number.
-    pub fn transact_in_turn(
+    pub fn start_transaction_in_turn(
         &mut self,
         now: Duration,
         deadline: Duration,
@@ -27,25 +27,25 @@ impl ClientMachine {
             CallKind::Write { number: None, change: WritePayload::Transaction(transaction) },
             deadline,
         )
-        .urgent();
+        .into_urgent();
         call.turn = turn;
-        self.insert(now, call)
+        self.insert_call(now, call)
     }
 
     /// A refused write gives up a number that holds up later writes, if no attempt with that number can still be executed.
-    pub(super) fn give_up_outrun_number(&mut self, id: CallId) {
+    pub(super) fn release_sequence_if_blocking(&mut self, id: CallId) {
         if let Some(Call {
             kind: CallKind::Write { number, .. }, doubtful: false, void: None, attempts, ..
         }) = self.calls.get_mut(id)
             && attempts.is_empty()
-            && let Some(outrun) = number.take_if(|number| self.numbers.is_outrun(*number))
+            && let Some(outrun) = number.take_if(|number| self.numbers.will_block_window(*number))
         {
-            self.numbers.resolved(outrun);
+            self.numbers.mark_resolved(outrun);
         }
     }
 
     /// The form of a read that `server` can answer, and whether that server has turns.
-    pub(super) fn readable_by(&self, server: ServerId, ask: Ask) -> (Ask, bool) {
+    pub(super) fn downgrade_request_for(&self, server: ServerId, ask: Ask) -> (Ask, bool) {
         match (ask, self.servers.is_since_0_4(server)) {
             (Ask::ReadAtLeader { query, .. }, false) => (Ask::Read(query), false),
             other => other,
@@ -53,7 +53,7 @@ impl ClientMachine {
     }
 }
 
-pub(super) fn in_turn(ask: Ask, turn: Option<Ticket>) -> Ask {
+pub(super) fn with_turn_ticket(ask: Ask, turn: Option<Ticket>) -> Ask {
     match (ask, turn) {
         (Ask::Transact(transact), Some(ticket)) => Ask::Turn(TurnRequest::Commit { ticket, transact }.into()),
         (ask, _) => ask,

@@ -29,17 +29,17 @@ pub(super) struct Void {
 
 impl WritePayload {
     /// `None`: the write has no effect even if it is executed.
-    pub(super) fn void(&self) -> Option<Transaction> {
+    pub(super) fn void_transaction(&self) -> Option<Transaction> {
         match self {
-            Self::Command(command) => Some(Transaction::void(command.key())),
-            Self::Transaction(transaction) => transaction.first_written().map(Transaction::void),
+            Self::Command(command) => Some(Transaction::void_for_key(command.key())),
+            Self::Transaction(transaction) => transaction.first_written_key().map(Transaction::void_for_key),
         }
     }
 }
 
 impl Call {
     /// Records an attempt.
-    pub(super) fn sent(&mut self, request: u64, body: &Ask) {
+    pub(super) fn record_attempt(&mut self, request: u64, body: &Ask) {
         self.attempts.push(request);
         if let Some(void) = &mut self.void
             && matches!(body, Ask::Transact(transact) if transact.transaction.is_void())
@@ -50,23 +50,23 @@ impl Call {
     }
 
     /// Records that an attempt will never be executed. Returns whether it was a void.
-    pub(super) fn rule_out(&mut self, request: u64) -> bool {
-        let was_void = self.is_void(request);
+    pub(super) fn rule_out_attempt(&mut self, request: u64) -> bool {
+        let was_void = self.is_void_attempt(request);
         self.attempts.retain(|attempt| *attempt != request);
         self.void.iter_mut().for_each(|void| void.attempts.retain(|attempt| *attempt != request));
         if self.is_numbered_write() {
-            self.doubtful &= self.attempts.iter().any(|attempt| !self.is_void(*attempt));
+            self.doubtful &= self.attempts.iter().any(|attempt| !self.is_void_attempt(*attempt));
         }
         was_void
     }
 
-    fn is_void(&self, request: u64) -> bool {
+    fn is_void_attempt(&self, request: u64) -> bool {
         self.void.as_ref().is_some_and(|void| void.attempts.contains(&request))
     }
 
     /// The write's refusal, if `answer` may be a void's. A reply from a snapshot matches any transaction with its number, so an
     /// attempt of the write may get it too. If the write's own first condition was unmet instead, it had no effect either.
-    pub(super) fn voided_by(&self, answer: &Answer) -> Option<CallOutcome> {
+    pub(super) fn outcome_if_voided(&self, answer: &Answer) -> Option<CallOutcome> {
         let is_unmet =
             matches!(answer, Answer::Transacted { result: Ok(Transacted::Unmet { condition: 0, .. }), .. });
         let void = self.void.as_ref().filter(|void| is_unmet && !void.attempts.is_empty())?;
@@ -74,14 +74,14 @@ impl Call {
     }
 
     /// The write's refusal, if a void is no longer needed: every attempt of the write itself has been refused.
-    pub(super) fn refused_throughout(&self) -> Option<CallOutcome> {
+    pub(super) fn outcome_if_all_refused(&self) -> Option<CallOutcome> {
         self.void.as_ref().filter(|_| !self.doubtful).map(|void| CallOutcome::NotDone(void.refusal.clone()))
     }
 }
 
 impl ClientMachine {
     /// An attempt of a doubtful write, or its void, has met a refusal that waiting does not lift.
-    pub(super) fn refused_in_doubt(
+    pub(super) fn on_refusal_of_write_in_doubt(
         &mut self,
         server: ServerId,
         id: CallId,
@@ -91,8 +91,8 @@ impl ClientMachine {
         let Some(call) = self.calls.get_mut(id) else { return };
         match (&mut call.void, &call.kind) {
             (Some(void), _) => void.is_next = !was_void,
-            (None, CallKind::Write { change, .. }) if change.void().is_none() => {
-                return self.finish(id, CallOutcome::NotDone(refusal));
+            (None, CallKind::Write { change, .. }) if change.void_transaction().is_none() => {
+                return self.finish_call(id, CallOutcome::NotDone(refusal));
             }
             // Earlier releases have no quota, and accept nothing on a full disk.
             (None, _) if !self.servers.is_since_0_3(server) => {}
@@ -103,12 +103,12 @@ impl ClientMachine {
                 return self.calls.set_state(id, CallState::Ready);
             }
         }
-        self.pause(id, BUSY_BACKOFF.1);
+        self.pause_call(id, BUSY_BACKOFF.1);
     }
 
     /// A server reports that the session is gone, as it also does for a number that another request has taken. Returns whether
     /// that request may be this call's own write or void, which is then sent again.
-    pub(super) fn ask_for_the_other(&mut self, id: CallId, was_void: bool) -> bool {
+    pub(super) fn alternate_write_and_void(&mut self, id: CallId, was_void: bool) -> bool {
         let Some(void) = self.calls.get_mut(id).and_then(|call| call.void.as_mut()) else { return false };
         if !was_void && (void.was_rejected || void.attempts.is_empty()) {
             return false;

@@ -8,18 +8,18 @@ use crate::wire::client::{Ask, Refusal};
 
 impl ClientMachine {
     /// The write's request, with the sequence number drawn at its first attempt. `None`: the write waits for a number.
-    pub(super) fn numbered_write(&mut self, id: CallId) -> Option<Ask> {
+    pub(super) fn write_request_body(&mut self, id: CallId) -> Option<Ask> {
         let call = self.calls.get_mut(id)?;
         let sends_void = call.void.as_ref().is_some_and(|void| void.is_next)
             && self.servers.is_since_0_3(self.servers.current());
         let CallKind::Write { number, change } = &mut call.kind else { return None };
-        let Some(drawn) = number.or_else(|| self.numbers.draw(id)) else {
+        let Some(drawn) = number.or_else(|| self.numbers.assign_next(id)) else {
             self.calls.set_state(id, CallState::Blocked);
             return None;
         };
         *number = Some(drawn);
         let id = RequestId { acked_below: self.numbers.acked_below(drawn), ..drawn };
-        let void = if sends_void { change.void() } else { None };
+        let void = if sends_void { change.void_transaction() } else { None };
         Some(match void.map_or_else(|| change.clone(), WritePayload::Transaction) {
             WritePayload::Command(command) => Ask::Write(Write { id, command }),
             WritePayload::Transaction(transaction) => Ask::Transact(Transact { id, transaction }),
@@ -27,46 +27,46 @@ impl ClientMachine {
     }
 
     /// Unblocks only as many writes as there are free numbers. Unblocking all on every response would overload a busy client.
-    pub(super) fn unblock(&mut self) {
-        for _ in 0..self.numbers.room() {
+    pub(super) fn unblock_writes(&mut self) {
+        for _ in 0..self.numbers.free_window() {
             let Some(id) = self.calls.first_blocked() else { return };
             self.calls.set_state(id, CallState::Ready);
         }
     }
 
     /// The limit that a full window is reported as. `None` if the window has room, or is full because the servers are silent.
-    pub(super) fn full_window(&self) -> Option<Limit> {
-        if !self.numbers.is_open() || self.numbers.room() > 0 {
+    pub(super) fn full_window_limit(&self) -> Option<Limit> {
+        if !self.numbers.has_session() || self.numbers.free_window() > 0 {
             return None;
         }
-        let lowest = self.numbers.lowest().and_then(|call| self.calls.get(call));
+        let lowest = self.numbers.lowest_unresolved_call().and_then(|call| self.calls.get(call));
         if lowest.is_some_and(Call::is_parked) {
             return Some(Limit::Unresolved);
         }
-        Some(Limit::Writes).filter(|_| self.servers.current_answers(self.now))
+        Some(Limit::Writes).filter(|_| self.servers.current_responded_recently(self.now))
     }
 
     /// The session has expired, or belongs to another client. A write that cannot have been executed is silently retried in a new
     /// session. A doubtful write ends as `Expired`.
-    pub(super) fn session_expired(&mut self, id: CallId) {
+    pub(super) fn on_session_expired(&mut self, id: CallId) {
         let Some(call) = self.calls.get_mut(id) else { return };
         match &mut call.kind {
             CallKind::Write { number, .. } => {
                 if let Some(number) = number.take() {
-                    self.numbers.ended(number.session);
+                    self.numbers.end_session(number.session);
                 }
                 if call.doubtful {
-                    self.finish(id, CallOutcome::Expired);
+                    self.finish_call(id, CallOutcome::Expired);
                 } else {
                     call.fallback = None;
                     self.calls.set_state(id, CallState::Ready);
                 }
             }
-            CallKind::Close(_) => self.closed(id),
+            CallKind::Close(_) => self.on_session_closed(id),
             CallKind::Read { .. }
             | CallKind::ReadAt { .. }
             | CallKind::Stale { .. }
-            | CallKind::NodeInfo(_) => self.finish(id, CallOutcome::NotDone(Refusal::SessionExpired)),
+            | CallKind::NodeInfo(_) => self.finish_call(id, CallOutcome::NotDone(Refusal::SessionExpired)),
         }
     }
 }

@@ -38,23 +38,24 @@ const SERVER_WITHOUT_BATCHES: ServerId = ServerId(2);
 const SERVER_OF_0_3: ServerId = ServerId(1);
 
 /// Begins a call. The first kinds cannot join a batch.
-fn begin(machine: &mut ClientMachine, now: Duration, kind: usize) -> CallId {
+fn start_call_of_kind(machine: &mut ClientMachine, now: Duration, kind: usize) -> CallId {
     match kind {
-        0 => machine.read(now, now + ms(1_000), Query::Len, Reads::Newest),
-        1 => machine.write(now, now + ms(100), put("hurried")),
-        2 => machine.write(now, now + ms(1_000), put(&"long".repeat(2_000))),
+        0 => machine.start_read(now, now + ms(1_000), Query::Len, Reads::Newest),
+        1 => machine.start_write(now, now + ms(100), put_command("hurried")),
+        2 => machine.start_write(now, now + ms(1_000), put_command(&"long".repeat(2_000))),
         200.. => {
             let transaction = Transaction::new().when(Condition::at("k", kind as u64)).add("n", -1);
-            machine.transact(now, now + ms(10 * kind as u64), transaction)
+            machine.start_transaction(now, now + ms(10 * kind as u64), transaction)
         }
-        _ => machine.write(now, now + ms(100 + 10 * kind as u64), put(&"abc".repeat(kind))),
+        _ => machine.start_write(now, now + ms(100 + 10 * kind as u64), put_command(&"abc".repeat(kind))),
     }
 }
 
 impl ClientPair {
     fn new(seed: u64) -> Self {
-        let mut machines = [(); 2].map(|()| ClientMachine::new(vec![remote(1), remote(2), remote(3)], 300));
-        machines[0].use_batches(true);
+        let mut machines = [(); 2]
+            .map(|()| ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 300));
+        machines[0].set_batching(true);
         let (calls, unanswered, connecting, burst) = Default::default();
         Self {
             machines,
@@ -71,31 +72,31 @@ impl ClientPair {
         }
     }
 
-    fn below(&mut self, end: usize) -> usize {
+    fn random_below(&mut self, end: usize) -> usize {
         self.random.draw() as usize % end.max(1)
     }
 
     /// Gives the input to both machines, and compares their outputs.
-    fn each(&mut self, input: impl Fn(&mut ClientMachine, Duration)) {
+    fn apply_to_both(&mut self, input: impl Fn(&mut ClientMachine, Duration)) {
         let (burst, now) = (std::mem::take(&mut self.burst), self.now);
         let [first, second] = self.machines.each_mut().map(|machine| {
-            let calls: Vec<_> = burst.iter().map(|kind| begin(machine, now, *kind)).collect();
+            let calls: Vec<_> = burst.iter().map(|kind| start_call_of_kind(machine, now, *kind)).collect();
             input(machine, now);
-            machine.flush();
+            machine.flush_batch();
             let mut outputs = Vec::new();
-            for output in machine.outputs() {
+            for output in machine.take_outputs() {
                 let Output::Send(server, Request { id, body: Ask::WriteBatch(batch) }) = output else {
                     outputs.push(output);
                     continue;
                 };
                 assert_ne!(server, SERVER_WITHOUT_BATCHES, "seed {}", self.seed);
                 self.batched += batch.count();
-                assert!(server != SERVER_OF_0_3 || batch.transactions() == 0, "seed {}", self.seed);
-                self.transactions += batch.transactions();
+                assert!(server != SERVER_OF_0_3 || batch.transaction_count() == 0, "seed {}", self.seed);
+                self.transactions += batch.transaction_count();
                 let singles = Request { id, body: Ask::WriteBatch(batch) }.singles();
                 outputs.extend(singles.into_iter().map(|single| Output::Send(server, single)));
             }
-            (calls, outputs, machine.wake_at(), machine.calls_under_way(), machine.seen())
+            (calls, outputs, machine.next_tick_at(), machine.calls_in_flight(), machine.highest_seen_index())
         });
         assert_eq!(first, second, "seed {} of cargo test --lib clerk::tests::batches", self.seed);
         self.calls.extend(first.0);
@@ -110,25 +111,25 @@ impl ClientPair {
     }
 
     /// Several calls at one moment.
-    fn call(&mut self) {
-        let most = [3, 30, 200][self.below(3)];
-        self.burst = (0..=self.below(most)).map(|_| self.below(300)).collect();
-        if self.below(2) == 0 {
-            self.each(|_, _| {});
+    fn start_burst(&mut self) {
+        let most = [3, 30, 200][self.random_below(3)];
+        self.burst = (0..=self.random_below(most)).map(|_| self.random_below(300)).collect();
+        if self.random_below(2) == 0 {
+            self.apply_to_both(|_, _| {});
         }
     }
 
     /// Responds to the oldest request or a random one, and to the following requests if one response can cover them.
-    fn answer(&mut self) {
-        let at = if self.below(8) == 0 { self.below(self.unanswered.len()) } else { 0 };
+    fn respond_to_random_request(&mut self) {
+        let at = if self.random_below(8) == 0 { self.random_below(self.unanswered.len()) } else { 0 };
         let Some((server, first)) = self.unanswered.get(at).cloned() else { return };
-        let (index, most) = (Index(first.id), 1 + self.below(128));
+        let (index, most) = (Index(first.id), 1 + self.random_below(128));
         let follows = |((to, request), id): &(&(ServerId, Request), u64)| {
             (*to, request.id) == (server, *id)
                 && std::mem::discriminant(&request.body) == std::mem::discriminant(&first.body)
         };
         let count = self.unanswered[at..].iter().zip(first.id..).take(most).take_while(follows).count();
-        let leader = Some((NodeId(1), address(1 + self.below(3) as u16)));
+        let leader = Some((NodeId(1), address(1 + self.random_below(3) as u16)));
         let refusals = [
             Refusal::NotLeader { leader },
             Refusal::Busy,
@@ -136,7 +137,7 @@ impl ClientPair {
             Refusal::SessionExpired,
             Refusal::NoSpace,
         ];
-        let (body, count) = match (refusals.get(self.below(40)), first.body) {
+        let (body, count) = match (refusals.get(self.random_below(40)), first.body) {
             (Some(refusal), _) => (Err(refusal.clone()), 1),
             (None, Ask::Open) => (Ok(Answer::Opened { session: SessionId(first.id) }), 1),
             (None, Ask::Write(_)) => {
@@ -150,52 +151,56 @@ impl ClientPair {
             (None, _) => (Ok(Answer::Len { index, pairs: 0 }), 1),
         };
         self.unanswered.drain(at..at + count);
-        self.each(|machine, now| {
-            machine.response(now, server, Response { id: first.id, body: body.clone() })
+        self.apply_to_both(|machine, now| {
+            machine.on_response(now, server, Response { id: first.id, body: body.clone() })
         });
     }
 
-    fn identify(&mut self, server: ServerId) {
+    fn connect_server(&mut self, server: ServerId) {
         let id: ClusterUuid = format!("{:032x}", 1 + self.era).parse().unwrap();
         let cluster =
             if server == SERVER_WITHOUT_BATCHES { NodeCluster::Untold } else { NodeCluster::Id(id) };
         let info = ServerInfo { era: Some(self.era.into()), cluster, is_since_0_4: server == A };
-        self.each(|machine, now| machine.identify(now, server, info));
+        self.apply_to_both(|machine, now| machine.on_server_info(now, server, info));
     }
 
-    fn step(&mut self) {
+    fn random_step(&mut self) {
         self.now += ms(1);
-        let (server, call) = (ServerId(self.below(3)), self.below(self.calls.len()));
+        let (server, call) = (ServerId(self.random_below(3)), self.random_below(self.calls.len()));
         let call = self.calls.get(call).copied().unwrap_or(CallId(0));
-        match self.below(100) {
+        match self.random_below(100) {
             _ if !self.connecting.is_empty() => {
                 let server = self.connecting.remove(0);
-                self.identify(server);
+                self.connect_server(server);
             }
-            0..15 if self.calls.len() < 400 => self.call(),
+            0..15 if self.calls.len() < 400 => self.start_burst(),
             15..17 => {
                 self.calls.retain(|other| *other != call);
-                self.each(|machine, now| machine.forget(now, call));
+                self.apply_to_both(|machine, now| machine.forget_call(now, call));
             }
-            17..20 => self.each(|machine, now| machine.resume(now, call, now + ms(1_000))),
+            17..20 => {
+                self.apply_to_both(|machine, now| machine.resume_unknown_call(now, call, now + ms(1_000)))
+            }
             20..22 => {
                 let Some((_, request)) = self.unanswered.pop() else { return };
-                self.each(|machine, now| machine.unsent(now, request.id, UnsentReason::NoRoom));
+                self.apply_to_both(|machine, now| {
+                    machine.on_request_unsent(now, request.id, UnsentReason::NoRoom)
+                });
             }
             22 => {
                 self.unanswered.retain(|(to, _)| *to != server);
-                self.each(|machine, now| machine.link_down(now, server));
+                self.apply_to_both(|machine, now| machine.on_link_down(now, server));
             }
-            23 if self.below(4) == 0 => {
+            23 if self.random_below(4) == 0 => {
                 self.era += 1;
-                self.identify(server);
+                self.connect_server(server);
             }
             24..32 => {
-                let leap = [1, 1, 20, 300][self.below(4)];
+                let leap = [1, 1, 20, 300][self.random_below(4)];
                 self.now += ms(leap);
-                self.each(ClientMachine::tick);
+                self.apply_to_both(ClientMachine::tick);
             }
-            _ => self.answer(),
+            _ => self.respond_to_random_request(),
         }
     }
 }
@@ -204,7 +209,7 @@ impl ClientPair {
 fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_without_batching() {
     let batched = (0..300).map(|seed| {
         let mut twins = ClientPair::new(seed);
-        (0..150).for_each(|_| twins.step());
+        (0..150).for_each(|_| twins.random_step());
         (twins.batched, twins.transactions)
     });
     let (writes, transactions) = batched.fold((0, 0), |sum, one| (sum.0 + one.0, sum.1 + one.1));
@@ -213,23 +218,27 @@ fn a_client_that_batches_writes_has_the_same_requests_outcomes_and_timers_as_wit
 
 #[test]
 fn a_lone_write_is_sent_at_once_without_batching() {
-    let mut machine = connected();
-    machine.identify(ms(5), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true });
-    machine.use_batches(true);
-    machine.write(ms(10), ms(1_000), put("alone"));
-    assert_eq!(number(&sent(&mut machine, A)), (7, 2, 2));
-    machine.write(ms(10), ms(1_000), put("second"));
-    machine.write(ms(10), ms(1_000), put("third"));
-    assert_eq!((machine.outputs(), machine.unflushed()), (Vec::new(), 2));
-    machine.flush();
-    let batch = sent(&mut machine, A);
+    let mut machine = client_with_session();
+    machine.on_server_info(
+        ms(5),
+        A,
+        ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true },
+    );
+    machine.set_batching(true);
+    machine.start_write(ms(10), ms(1_000), put_command("alone"));
+    assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 2, 2));
+    machine.start_write(ms(10), ms(1_000), put_command("second"));
+    machine.start_write(ms(10), ms(1_000), put_command("third"));
+    assert_eq!((machine.take_outputs(), machine.unflushed_writes()), (Vec::new(), 2));
+    machine.flush_batch();
+    let batch = take_only_request(&mut machine, A);
     let results = vec![(Index(9), Reply::Put { version: 9 }); batch.count()];
     respond(&mut machine, 11, A, batch.id, Ok(Answer::WrittenBatch(results)));
     // The first write ends as unknown, and its caller keeps it.
     machine.tick(ms(1_000));
-    assert_eq!(machine.outputs().len(), 3);
-    machine.write(ms(1_001), ms(2_000), put("alone again"));
-    assert_eq!(number(&sent(&mut machine, A)), (7, 5, 2));
+    assert_eq!(machine.take_outputs().len(), 3);
+    machine.start_write(ms(1_001), ms(2_000), put_command("alone again"));
+    assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 5, 2));
 }
 
 /// An in-process node that opens a session and answers nothing else. It reports how many writes each request has, after waiting
@@ -253,7 +262,7 @@ impl LocalServer for BatchSizeRecorder {
         match request.body {
             Ask::Open => {
                 let body = Ok(Answer::Opened { session: SessionId(7) });
-                self.events.responses([Response { id: request.id, body }]);
+                self.events.deliver_responses([Response { id: request.id, body }]);
             }
             Ask::WriteBatch(_) => {
                 _ = self.sizes.send(0);
@@ -267,11 +276,11 @@ impl LocalServer for BatchSizeRecorder {
 }
 
 /// A client of a [`BatchSizeRecorder`] with one write in flight. A size of 0 announces a batch that waits at the gate.
-fn recorded(gate: &Arc<Mutex<()>>) -> (Clerk, mpsc::UnboundedReceiver<usize>) {
-    let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
+fn client_of_recorder(gate: &Arc<Mutex<()>>) -> (Clerk, mpsc::UnboundedReceiver<usize>) {
+    let endpoint = ConnectOptions::default().new_endpoint(&[address(1).into()]).unwrap();
     let (clerk, (sizes, mut received)) =
-        (Clerk::new(vec![local()], Connector::new(endpoint)), mpsc::unbounded_channel());
-    clerk.attach(|events| Arc::new(BatchSizeRecorder { events, gate: gate.clone(), sizes }));
+        (Clerk::new(vec![local_server()], Connector::new(endpoint)), mpsc::unbounded_channel());
+    clerk.attach_local_node(|events| Arc::new(BatchSizeRecorder { events, gate: gate.clone(), sizes }));
     drop(clerk.begin_put(b"k", b"first"));
     assert_eq!(received.try_recv(), Ok(1));
     (clerk, received)
@@ -282,7 +291,7 @@ fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
     let (runtime, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::new(Mutex::new(())));
     // The client's own runtime is never driven, so no timer resends a request.
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let (clerk, mut sizes) = idle.block_on(async { recorded(&gate) });
+    let (clerk, mut sizes) = idle.block_on(async { client_of_recorder(&gate) });
     clerk.flush_in_process_on(runtime.handle());
     let closed = gate.lock();
     drop(clerk.begin_put(b"k", b"short"));
@@ -298,7 +307,7 @@ fn no_request_overtakes_a_batch_that_another_thread_is_sending() {
 fn a_batch_for_the_local_node_is_flushed_if_either_the_client_or_the_node_runtime_runs() {
     let idle = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let (node, gate) = (tokio::runtime::Runtime::new().unwrap(), Arc::default());
-    let (clerk, mut sizes) = idle.block_on(async { recorded(&gate) });
+    let (clerk, mut sizes) = idle.block_on(async { client_of_recorder(&gate) });
     clerk.flush_in_process_on(node.handle());
     drop(clerk.begin_put(b"k", b"second"));
     let flushed = node.block_on(async { tokio::time::timeout(ms(60_000), sizes.recv()).await });

@@ -18,7 +18,7 @@ struct RequestLog {
 }
 
 impl RequestLog {
-    fn take(&self) -> String {
+    fn take_request_names(&self) -> String {
         std::mem::take(&mut *self.requests.lock().unwrap()).join(" ")
     }
 }
@@ -46,7 +46,7 @@ impl LocalServer for LockNode {
             Ask::Read(Query::Len) => ("index", Answer::Len { index, pairs: 0 }),
             Ask::Read(Query::Scan(_)) => {
                 self.1.requests.lock().unwrap().push("scan");
-                self.0.responses([Response { id, body: Err(Refusal::NotAllowed) }]);
+                self.0.deliver_responses([Response { id, body: Err(Refusal::NotAllowed) }]);
                 return SendOutcome::Sent;
             }
             Ask::NodeInfo => {
@@ -56,22 +56,23 @@ impl LocalServer for LockNode {
             _ => return SendOutcome::Sent,
         };
         self.1.requests.lock().unwrap().push(name);
-        self.0.responses([Response { id, body: Ok(answer) }]);
+        self.0.deliver_responses([Response { id, body: Ok(answer) }]);
         SendOutcome::Sent
     }
 }
 
-fn counted() -> (Clerk, Arc<RequestLog>) {
-    let (clerk, seen) = (Clerk::new(vec![local()], Connector::offline()), Arc::new(RequestLog::default()));
-    clerk.attach(|events| Arc::new(LockNode(events, seen.clone())));
+fn client_with_request_log() -> (Clerk, Arc<RequestLog>) {
+    let (clerk, seen) =
+        (Clerk::new(vec![local_server()], Connector::offline()), Arc::new(RequestLog::default()));
+    clerk.attach_local_node(|events| Arc::new(LockNode(events, seen.clone())));
     (clerk.with_deadline(ms(60_000)), seen)
 }
 
 #[tokio::test]
 async fn a_free_lock_and_its_release_take_one_request_each() {
-    let (clerk, seen) = counted();
+    let (clerk, seen) = client_with_request_log();
     let lease = clerk.lease(DAY).await.unwrap();
-    seen.take();
+    seen.take_request_names();
     let locks = [
         lease.lock("a").await.unwrap(),
         lease.try_lock("b").await.unwrap().unwrap(),
@@ -79,29 +80,29 @@ async fn a_free_lock_and_its_release_take_one_request_each() {
         lease.campaign("d", "value").await.unwrap(),
         lease.permit("e", 3).await.unwrap(),
     ];
-    assert_eq!(seen.take(), "take take take take take-permit");
+    assert_eq!(seen.take_request_names(), "take take take take take-permit");
     for lock in locks {
         lock.release().await.unwrap();
-        assert_eq!(seen.take(), "conditional");
+        assert_eq!(seen.take_request_names(), "conditional");
     }
 }
 
 #[tokio::test]
 async fn acquiring_a_held_lock_joins_its_wait_queue_after_one_failed_attempt() {
-    let (clerk, seen) = counted();
+    let (clerk, seen) = client_with_request_log();
     let lease = clerk.lease(DAY).await.unwrap();
-    seen.take();
+    seen.take_request_names();
     seen.is_taken.store(true, Ordering::Relaxed);
     assert!(lease.lock("a").await.is_err());
-    assert!(seen.take().starts_with("unmet store scan"));
+    assert!(seen.take_request_names().starts_with("unmet store scan"));
 }
 
 #[tokio::test]
 async fn a_client_requests_the_cluster_limits_once_for_all_its_leases() {
-    let (clerk, seen) = counted();
+    let (clerk, seen) = client_with_request_log();
     clerk.lease(DAY).await.unwrap();
-    assert_eq!(seen.take(), "open empty index limits");
+    assert_eq!(seen.take_request_names(), "open empty index limits");
     clerk.within("other/").lease(DAY).await.unwrap();
     let _registered = clerk.register("key", "value", DAY).await.unwrap();
-    assert_eq!(seen.take(), "empty store");
+    assert_eq!(seen.take_request_names(), "empty store");
 }

@@ -8,7 +8,7 @@ const C: ServerId = ServerId(2);
 const D: ServerId = ServerId(3);
 
 /// A member list with these ports, as of log index `index`.
-fn members(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
+fn members_response(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
     let member = |port: &u16| MemberStatus {
         id: u64::from(*port),
         address: Some(address(*port).into()),
@@ -19,68 +19,73 @@ fn members(index: u64, ports: &[u16]) -> Result<Answer, Refusal> {
 }
 
 /// A client that refreshes its server list, connected to A at time 0.
-fn keeping_up(servers: Vec<ServerAddress>) -> ClientMachine {
+fn client_with_member_refresh(servers: Vec<ServerAddress>) -> ClientMachine {
     let mut machine = ClientMachine::new(servers, 4);
-    machine.keep_up();
-    machine.link_up(ms(0), A);
-    machine.outputs();
+    machine.start_member_refresh();
+    machine.on_link_up(ms(0), A);
+    machine.take_outputs();
     machine
 }
 
 /// Expects the client's request for the member list, and responds with `answer`.
 #[track_caller]
-fn learn(machine: &mut ClientMachine, at: u64, from: ServerId, answer: Result<Answer, Refusal>) {
+fn answer_member_refresh(
+    machine: &mut ClientMachine,
+    at: u64,
+    from: ServerId,
+    answer: Result<Answer, Refusal>,
+) {
     machine.tick(ms(at));
-    let question = sent(machine, from);
+    let question = take_only_request(machine, from);
     assert_eq!(question.body, Ask::Members);
     respond(machine, at + 1, from, question.id, answer);
-    assert!(matches!(machine.outputs().as_slice(), [Output::Finish(..)]));
+    assert!(matches!(machine.take_outputs().as_slice(), [Output::Finish(..)]));
 }
 
 #[test]
 fn a_client_connects_to_discovered_members_when_its_initial_servers_are_gone() {
-    let mut machine = keeping_up(vec![remote(1)]);
-    assert_eq!(machine.wake_at(), Some(ms(1_000)), "a little after it connected");
-    learn(&mut machine, 1_000, A, members(7, &[2, 3]));
-    assert_eq!(machine.wake_at(), Some(ms(6_000)), "well before a dead member can be replaced");
-    machine.link_down(ms(2_000), A);
-    machine.read(ms(2_000), ms(9_000), Query::Len, Reads::Newest);
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    let mut machine = client_with_member_refresh(vec![remote_server(1)]);
+    assert_eq!(machine.next_tick_at(), Some(ms(1_000)), "a little after it connected");
+    answer_member_refresh(&mut machine, 1_000, A, members_response(7, &[2, 3]));
+    assert_eq!(machine.next_tick_at(), Some(ms(6_000)), "well before a dead member can be replaced");
+    machine.on_link_down(ms(2_000), A);
+    machine.start_read(ms(2_000), ms(9_000), Query::Len, Reads::Newest);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
     assert_eq!(machine.address(B), Some(&address(2).into()));
 }
 
 #[test]
 fn a_client_drops_removed_members_from_its_server_list_but_keeps_its_initial_servers() {
-    let mut machine = keeping_up(vec![remote(1)]);
-    learn(&mut machine, 1_000, A, members(7, &[1, 2, 3]));
-    learn(&mut machine, 6_000, A, members(8, &[3, 4]));
+    let mut machine = client_with_member_refresh(vec![remote_server(1)]);
+    answer_member_refresh(&mut machine, 1_000, A, members_response(7, &[1, 2, 3]));
+    answer_member_refresh(&mut machine, 6_000, A, members_response(8, &[3, 4]));
     let at = |machine: &ClientMachine, server| machine.address(server).cloned();
     assert_eq!(
         [A, B, C].map(|server| at(&machine, server)),
         [1, 4, 3].map(|port| Some(address(port).into()))
     );
     // An older list, from a lagging server.
-    learn(&mut machine, 11_000, A, members(7, &[5]));
+    answer_member_refresh(&mut machine, 11_000, A, members_response(7, &[5]));
     assert_eq!(at(&machine, D), None);
 }
 
 #[test]
 fn a_server_that_cannot_decode_the_member_list_request_stays_in_use() {
-    let mut machine = keeping_up(vec![remote(1), remote(2)]);
+    let mut machine = client_with_member_refresh(vec![remote_server(1), remote_server(2)]);
     machine.tick(ms(1_000));
-    assert_eq!(sent(&mut machine, A).body, Ask::Members);
+    assert_eq!(take_only_request(&mut machine, A).body, Ask::Members);
     respond(&mut machine, 1_001, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     for at in 1_002..6_000 {
         machine.tick(ms(at));
     }
-    assert_eq!(machine.outputs(), vec![]);
-    machine.read(ms(5_999), ms(10_000), Query::Len, Reads::Newest);
-    sent(&mut machine, A);
+    assert_eq!(machine.take_outputs(), vec![]);
+    machine.start_read(ms(5_999), ms(10_000), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, A);
 }
 
 #[test]
 fn a_leaving_member_is_not_added_to_the_server_list() {
-    let mut machine = keeping_up(vec![remote(1)]);
+    let mut machine = client_with_member_refresh(vec![remote_server(1)]);
     let leaving = MemberStatus {
         id: 2,
         role: MemberRole::Leaving,
@@ -88,18 +93,18 @@ fn a_leaving_member_is_not_added_to_the_server_list() {
         ..MemberStatus::default()
     };
     let of_one = Members { index: 7, members: vec![leaving], ..Members::default() };
-    learn(&mut machine, 1_000, A, Ok(Answer::Members(Box::new(of_one))));
+    answer_member_refresh(&mut machine, 1_000, A, Ok(Answer::Members(Box::new(of_one))));
     assert_eq!(machine.address(B), None);
 }
 
 #[test]
 fn a_member_list_request_to_an_old_server_fails_at_once_as_unsupported() {
-    let mut machine = keeping_up(vec![remote(1)]);
-    machine.ask(ms(1), ms(900), Ask::Members);
-    sent(&mut machine, A);
+    let mut machine = client_with_member_refresh(vec![remote_server(1)]);
+    machine.start_request(ms(1), ms(900), Ask::Members);
+    take_only_request(&mut machine, A);
     respond(&mut machine, 2, A, 0, Err(Refusal::BadRequest { what: "malformed request".into() }));
     assert!(matches!(
-        machine.outputs().as_slice(),
+        machine.take_outputs().as_slice(),
         [Output::Finish(_, CallOutcome::NotDone(Refusal::AdminRequest(_)))]
     ));
 }
@@ -110,7 +115,7 @@ struct GrantsThenLosesQuorum(LinkEvents);
 impl LocalServer for GrantsThenLosesQuorum {
     fn send(&self, Request { id, body }: Request) -> SendOutcome {
         let no_leader = Refusal::NotLeader { leader: None };
-        self.0.responses([Response {
+        self.0.deliver_responses([Response {
             id,
             body: matches!(body, Ask::AdminRequest(_)).then_some(Answer::Granted).ok_or(no_leader),
         }]);
@@ -120,9 +125,9 @@ impl LocalServer for GrantsThenLosesQuorum {
 
 #[tokio::test(start_paused = true)]
 async fn a_granted_member_removal_is_reported_as_unfinished_if_the_next_member_list_fails() {
-    let endpoint = ConnectOptions::default().endpoint(&[address(1).into()]).unwrap();
-    let clerk = Clerk::new(vec![local()], Connector::new(endpoint)).with_deadline(ms(200));
-    clerk.attach(|events| Arc::new(GrantsThenLosesQuorum(events)));
+    let endpoint = ConnectOptions::default().new_endpoint(&[address(1).into()]).unwrap();
+    let clerk = Clerk::new(vec![local_server()], Connector::new(endpoint)).with_deadline(ms(200));
+    clerk.attach_local_node(|events| Arc::new(GrantsThenLosesQuorum(events)));
     let ended = clerk.remove_member(3).await;
     assert!(matches!(ended, Err(MemberError::Unfinished { .. })), "{ended:?}");
 }

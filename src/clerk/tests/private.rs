@@ -6,78 +6,82 @@ use crate::wire::client::NodeCluster;
 
 const DAY: u64 = 86_400_000;
 
-fn unopened() -> ClientMachine {
-    let mut machine = ClientMachine::new(vec![local()], 4);
+fn private_client_without_session() -> ClientMachine {
+    let mut machine = ClientMachine::new(vec![local_server()], 4);
     machine.make_private();
-    machine.use_batches(true);
-    machine.identify(ms(0), A, ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true });
+    machine.set_batching(true);
+    machine.on_server_info(
+        ms(0),
+        A,
+        ServerInfo { era: Some(0), cluster: NodeCluster::NoId, is_since_0_4: true },
+    );
     machine
 }
 
 /// A client that has opened session 7 and completed one write.
-fn private() -> ClientMachine {
-    let mut machine = unopened();
-    machine.write(ms(0), NEVER, put("first"));
-    let open = sent(&mut machine, A);
-    assert_eq!(machine.wake_at(), None);
+fn private_client_with_session() -> ClientMachine {
+    let mut machine = private_client_without_session();
+    machine.start_write(ms(0), NEVER, put_command("first"));
+    let open = take_only_request(&mut machine, A);
+    assert_eq!(machine.next_tick_at(), None);
     respond(&mut machine, 1, A, open.id, Ok(Answer::Opened { session: SessionId(7) }));
-    let first = sent(&mut machine, A);
-    done(&mut machine, 2, A, first.id);
-    machine.outputs();
+    let first = take_only_request(&mut machine, A);
+    respond_written(&mut machine, 2, A, first.id);
+    machine.take_outputs();
     machine
 }
 
 #[test]
 fn private_map_calls_without_a_deadline_have_no_timer_and_are_sent_once() {
-    let mut machine = private();
-    machine.read(ms(10), NEVER, Query::Len, Reads::Newest);
-    (0..70_000).for_each(|_| _ = machine.write(ms(10), NEVER, put("x")));
-    machine.flush();
-    let outputs = machine.outputs();
+    let mut machine = private_client_with_session();
+    machine.start_read(ms(10), NEVER, Query::Len, Reads::Newest);
+    (0..70_000).for_each(|_| _ = machine.start_write(ms(10), NEVER, put_command("x")));
+    machine.flush_batch();
+    let outputs = machine.take_outputs();
     assert!(outputs.iter().all(|output| matches!(output, Output::Send(..))), "none is refused");
     let is_batch =
         |output: &Output| matches!(output, Output::Send(_, Request { body: Ask::WriteBatch(_), .. }));
     assert!(outputs.iter().any(is_batch));
-    assert_eq!(machine.wake_at(), None);
+    assert_eq!(machine.next_tick_at(), None);
     machine.tick(ms(DAY));
-    assert_eq!((machine.outputs(), machine.wake_at()), (vec![], None));
+    assert_eq!((machine.take_outputs(), machine.next_tick_at()), (vec![], None));
 }
 
 #[test]
 fn a_write_with_a_deadline_times_out_in_a_batch_of_writes_without_deadlines() {
-    let mut machine = private();
-    (0..2).for_each(|_| _ = machine.write(ms(10), NEVER, put("x")));
-    let call = machine.write(ms(10), ms(2_000), put("x"));
-    assert_eq!(machine.unflushed(), 2);
-    machine.flush();
-    machine.outputs();
+    let mut machine = private_client_with_session();
+    (0..2).for_each(|_| _ = machine.start_write(ms(10), NEVER, put_command("x")));
+    let call = machine.start_write(ms(10), ms(2_000), put_command("x"));
+    assert_eq!(machine.unflushed_writes(), 2);
+    machine.flush_batch();
+    machine.take_outputs();
     let mut now = ms(10);
-    while let Some(wake) = machine.wake_at() {
+    while let Some(wake) = machine.next_tick_at() {
         now = wake;
         machine.tick(now);
     }
-    assert_eq!((now, machine.outputs()), (ms(2_000), vec![Output::Finish(call, CallOutcome::Unknown)]));
+    assert_eq!((now, machine.take_outputs()), (ms(2_000), vec![Output::Finish(call, CallOutcome::Unknown)]));
 }
 
 #[test]
 fn a_late_response_to_a_timed_out_write_frees_the_session_window_of_a_private_map() {
-    for response in [Ok(written()), Err(Refusal::Busy)] {
-        let mut machine = private();
-        let call = machine.write(ms(10), ms(20), put("x"));
-        let request = sent(&mut machine, A);
+    for response in [Ok(put_response()), Err(Refusal::Busy)] {
+        let mut machine = private_client_with_session();
+        let call = machine.start_write(ms(10), ms(20), put_command("x"));
+        let request = take_only_request(&mut machine, A);
         machine.tick(ms(20));
-        assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
         respond(&mut machine, 30, A, request.id, response.clone());
         for _ in 0..10 {
-            machine.write(ms(40), NEVER, put("y"));
-            let request = sent(&mut machine, A);
-            done(&mut machine, 40, A, request.id);
-            machine.outputs();
+            machine.start_write(ms(40), NEVER, put_command("y"));
+            let request = take_only_request(&mut machine, A);
+            respond_written(&mut machine, 40, A, request.id);
+            machine.take_outputs();
         }
-        machine.resume(ms(50), call, NEVER);
+        machine.resume_unknown_call(ms(50), call, NEVER);
         match response {
-            Ok(answer) => assert_eq!(ended(&mut machine, call), CallOutcome::Done(answer)),
-            Err(_) => assert_eq!(number(&sent(&mut machine, A)), (7, 13, 13)),
+            Ok(answer) => assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(answer)),
+            Err(_) => assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, A)), (7, 13, 13)),
         }
     }
 }
@@ -85,22 +89,22 @@ fn a_late_response_to_a_timed_out_write_frees_the_session_window_of_a_private_ma
 #[test]
 fn a_private_map_write_fails_at_once_if_opening_its_session_is_refused() {
     for refusal in [Refusal::SessionTableFull, Refusal::NoSpace, Refusal::Stopping] {
-        let mut machine = unopened();
-        let call = machine.write(ms(0), NEVER, put("x"));
-        let open = sent(&mut machine, A);
+        let mut machine = private_client_without_session();
+        let call = machine.start_write(ms(0), NEVER, put_command("x"));
+        let open = take_only_request(&mut machine, A);
         respond(&mut machine, 1, A, open.id, Err(refusal.clone()));
-        assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(refusal));
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
     }
 }
 
 #[test]
 fn a_private_map_write_is_unknown_after_a_node_crash_and_definite_after_a_clean_stop() {
     let stop = |end: fn(&mut ClientMachine, Duration, ServerId)| {
-        let mut machine = private();
-        let call = machine.write(ms(10), NEVER, put("x"));
+        let mut machine = private_client_with_session();
+        let call = machine.start_write(ms(10), NEVER, put_command("x"));
         end(&mut machine, ms(11), A);
-        ended(&mut machine, call)
+        take_outcome_of(&mut machine, call)
     };
-    assert_eq!(stop(ClientMachine::link_closed), CallOutcome::NotDone(Refusal::Stopping));
-    assert_eq!(stop(ClientMachine::link_down), CallOutcome::Unknown);
+    assert_eq!(stop(ClientMachine::on_link_closed_cleanly), CallOutcome::NotDone(Refusal::Stopping));
+    assert_eq!(stop(ClientMachine::on_link_down), CallOutcome::Unknown);
 }

@@ -5,8 +5,8 @@ use crate::clerk::machine::ServerInfo;
 use crate::kv::{ReadSnapshotId, SnapshotRequest, SnapshotResponse};
 use crate::wire::client::NodeCluster;
 
-fn up(machine: &mut ClientMachine, at: u64, server: ServerId) {
-    machine.identify(
+fn connect_server(machine: &mut ClientMachine, at: u64, server: ServerId) {
+    machine.on_server_info(
         ms(at),
         server,
         ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
@@ -14,16 +14,16 @@ fn up(machine: &mut ClientMachine, at: u64, server: ServerId) {
 }
 
 /// A call that has asked A for a snapshot. B is connected too.
-fn opening(deadline: u64) -> (ClientMachine, CallId, Request) {
-    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
-    [A, B].into_iter().for_each(|server| up(&mut machine, 0, server));
+fn client_opening_read_snapshot(deadline: u64) -> (ClientMachine, CallId, Request) {
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
+    [A, B].into_iter().for_each(|server| connect_server(&mut machine, 0, server));
     let open = Query::Snapshot(SnapshotRequest::Open { token: 5 }.into());
-    let call = machine.read(ms(0), ms(deadline), open, Reads::Newest);
-    let request = sent(&mut machine, A);
+    let call = machine.start_read(ms(0), ms(deadline), open, Reads::Newest);
+    let request = take_only_request(&mut machine, A);
     (machine, call, request)
 }
 
-fn opened(index: u64) -> Result<Answer, Refusal> {
+fn opened_response(index: u64) -> Result<Answer, Refusal> {
     Ok(Answer::Snapshot { index: Index(index), response: SnapshotResponse::Opened })
 }
 
@@ -36,22 +36,25 @@ fn assert_closes(request: Request, index: u64) {
 
 #[test]
 fn a_read_snapshot_that_opens_after_the_call_timed_out_is_closed() {
-    let (mut machine, call, request) = opening(100);
+    let (mut machine, call, request) = client_opening_read_snapshot(100);
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
-    respond(&mut machine, 101, A, request.id, opened(9));
-    assert_closes(sent(&mut machine, A), 9);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NoAnswer);
+    respond(&mut machine, 101, A, request.id, opened_response(9));
+    assert_closes(take_only_request(&mut machine, A), 9);
 }
 
 #[test]
 fn a_surplus_read_snapshot_from_a_retried_open_is_closed_on_the_server_that_holds_it() {
     for index in [9, 10] {
-        let (mut machine, call, first) = opening(5_000);
+        let (mut machine, call, first) = client_opening_read_snapshot(5_000);
         machine.tick(ms(400));
-        let second = sent(&mut machine, B);
-        respond(&mut machine, 401, B, second.id, opened(9));
-        assert_eq!(machine.outputs(), vec![Output::Finish(call, CallOutcome::Done(opened(9).unwrap()))]);
-        respond(&mut machine, 402, A, first.id, opened(index));
-        assert_closes(sent(&mut machine, A), index);
+        let second = take_only_request(&mut machine, B);
+        respond(&mut machine, 401, B, second.id, opened_response(9));
+        assert_eq!(
+            machine.take_outputs(),
+            vec![Output::Finish(call, CallOutcome::Done(opened_response(9).unwrap()))]
+        );
+        respond(&mut machine, 402, A, first.id, opened_response(index));
+        assert_closes(take_only_request(&mut machine, A), index);
     }
 }

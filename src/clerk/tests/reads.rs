@@ -4,53 +4,54 @@ use super::*;
 use crate::clerk::watch::cursor::{Cursor, MirrorState};
 use crate::kv::{KeyChange, Keys, Page, WatchResponse};
 
-fn all() -> Keys {
+fn all_keys() -> Keys {
     Keys::Prefix(Bytes::new())
 }
 
-fn watch(machine: &mut ClientMachine) {
-    let question = Cursor { keys: all(), after: 9 }.question(5_000);
-    machine.read(ms(10), ms(9_000), Query::WatchRequest(Box::new(question)), Reads::Newest);
-    sent(machine, A);
+fn start_long_poll(machine: &mut ClientMachine) {
+    let question = Cursor { keys: all_keys(), after: 9 }.next_request(5_000);
+    machine.start_read(ms(10), ms(9_000), Query::WatchRequest(Box::new(question)), Reads::Newest);
+    take_only_request(machine, A);
 }
 
 /// Responds as a server of 0.1.0 does to a request that it cannot decode.
-fn misread(machine: &mut ClientMachine) {
+fn respond_undecodable(machine: &mut ClientMachine) {
     respond(machine, 11, A, 0, Err(Refusal::BadRequest { what: "malformed".into() }));
 }
 
 #[test]
 fn a_read_falls_back_to_a_linearizable_read_on_a_server_of_protocol_1() {
-    let mut machine = connected();
-    machine.read(ms(10), ms(1_000), Query::Len, Reads::Own);
-    sent(&mut machine, A);
-    misread(&mut machine);
-    assert_eq!(sent(&mut machine, A).body, Ask::Read(Query::Len));
+    let mut machine = client_with_session();
+    machine.start_read(ms(10), ms(1_000), Query::Len, Reads::Own);
+    take_only_request(&mut machine, A);
+    respond_undecodable(&mut machine);
+    assert_eq!(take_only_request(&mut machine, A).body, Ask::Read(Query::Len));
 }
 
 #[test]
 fn a_watch_moves_to_another_server_if_its_server_is_of_protocol_1_or_silent() {
-    let is_silent = |machine: &mut ClientMachine| _ = machine.write(ms(11), ms(9_000), put("x"));
-    for mishap in [misread, is_silent] {
-        let mut machine = connected();
-        watch(&mut machine);
+    let is_silent =
+        |machine: &mut ClientMachine| _ = machine.start_write(ms(11), ms(9_000), put_command("x"));
+    for mishap in [respond_undecodable, is_silent] {
+        let mut machine = client_with_session();
+        start_long_poll(&mut machine);
         mishap(&mut machine);
         machine.tick(ms(400));
-        machine.link_up(ms(401), B);
+        machine.on_link_up(ms(401), B);
         let goes_on =
             |output: &Output| matches!(output, Output::Send(B, Request { body: Ask::ReadAt { .. }, .. }));
-        assert!(machine.outputs().iter().any(goes_on));
+        assert!(machine.take_outputs().iter().any(goes_on));
     }
 }
 
 #[test]
 fn a_seen_index_from_another_log_is_dropped_but_the_index_of_a_concurrent_write_is_kept() {
-    let mut machine = connected();
-    machine.saw(Index(1_000));
-    machine.read(ms(10), ms(1_000), Query::Len, Reads::Own);
-    let read = sent(&mut machine, A);
-    machine.write(ms(10), ms(1_000), put("x"));
-    let write = sent(&mut machine, A);
+    let mut machine = client_with_session();
+    machine.raise_seen_index(Index(1_000));
+    machine.start_read(ms(10), ms(1_000), Query::Len, Reads::Own);
+    let read = take_only_request(&mut machine, A);
+    machine.start_write(ms(10), ms(1_000), put_command("x"));
+    let write = take_only_request(&mut machine, A);
     respond(
         &mut machine,
         11,
@@ -59,156 +60,167 @@ fn a_seen_index_from_another_log_is_dropped_but_the_index_of_a_concurrent_write_
         Ok(Answer::Written { index: Index(21), reply: Reply::Put { version: 21 } }),
     );
     respond(&mut machine, 12, A, read.id, Ok(Answer::Len { index: Index(20), pairs: 1 }));
-    assert_eq!(machine.seen(), Index(21));
+    assert_eq!(machine.highest_seen_index(), Index(21));
 }
 
 #[test]
 fn a_mirror_reports_an_update_when_a_key_in_a_taken_view_is_removed_again() {
-    let mut mirror = MirrorState::new(all());
+    let mut mirror = MirrorState::new(all_keys());
     let page = Some(Page { pairs: Vec::new(), more: false });
-    mirror.take(&mirror.question(0), WatchResponse { page, ..WatchResponse::nothing(1..1) });
+    mirror.apply_response(
+        &mirror.next_request(0),
+        WatchResponse { page, ..WatchResponse::without_changes(1..1) },
+    );
     let change = |mirror: &mut MirrorState, index, value| {
         let changes = vec![KeyChange { index, key: "k".into(), value, expired: false }];
-        mirror
-            .take(&mirror.question(0), WatchResponse { changes, ..WatchResponse::nothing(index - 1..index) });
+        mirror.apply_response(
+            &mirror.next_request(0),
+            WatchResponse { changes, ..WatchResponse::without_changes(index - 1..index) },
+        );
     };
     change(&mut mirror, 2, Some(Bytes::new()));
     assert_eq!(mirror.take_view().len(), 1);
     change(&mut mirror, 3, None);
-    assert_eq!(mirror.update().map(|update| update.index), Some(3));
-    assert_eq!(mirror.update(), None);
+    assert_eq!(mirror.take_update().map(|update| update.index), Some(3));
+    assert_eq!(mirror.take_update(), None);
 }
 
 #[test]
 fn reads_need_no_session_and_follow_the_leader() {
-    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
-    let call = machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
-    let request = sent(&mut machine, A);
+    let mut machine = ClientMachine::new(vec![local_server(), remote_server(2)], 4);
+    let call = machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    let request = take_only_request(&mut machine, A);
     assert_eq!(request.body, Ask::Read(Query::Len));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader: None }));
     // No leader is known: the next server is tried after a pause.
-    assert!(machine.outputs().is_empty());
+    assert!(machine.take_outputs().is_empty());
     machine.tick(ms(30));
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
-    machine.link_up(ms(31), B);
-    let request = sent(&mut machine, B);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    machine.on_link_up(ms(31), B);
+    let request = take_only_request(&mut machine, B);
     respond(&mut machine, 32, B, request.id, Ok(Answer::Len { index: Index(1), pairs: 3 }));
-    assert_eq!(ended(&mut machine, call), CallOutcome::Done(Answer::Len { index: Index(1), pairs: 3 }));
+    assert_eq!(
+        take_outcome_of(&mut machine, call),
+        CallOutcome::Done(Answer::Len { index: Index(1), pairs: 3 })
+    );
 }
 
 #[test]
 fn a_stale_read_goes_to_the_local_node_although_another_node_leads() {
-    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
-    machine.link_up(ms(0), B);
-    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
-    let request = sent(&mut machine, A);
+    let mut machine = ClientMachine::new(vec![local_server(), remote_server(2)], 4);
+    machine.on_link_up(ms(0), B);
+    machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    let request = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
-    sent(&mut machine, B);
-    machine.read(ms(3), ms(2_000), Query::Len, Reads::Any);
-    assert_eq!(sent(&mut machine, A).body, Ask::Stale(Query::Len));
+    take_only_request(&mut machine, B);
+    machine.start_read(ms(3), ms(2_000), Query::Len, Reads::Any);
+    assert_eq!(take_only_request(&mut machine, A).body, Ask::Stale(Query::Len));
     // A silent local node gets no second attempt.
-    machine.link_up(ms(4), B);
+    machine.on_link_up(ms(4), B);
     machine.tick(ms(304));
-    let outputs = machine.outputs();
+    let outputs = machine.take_outputs();
     assert!(outputs.iter().all(|output| matches!(output, Output::Send(B, _))), "{outputs:?}");
 }
 
 /// A client whose in-process node is a follower. The remote leader has acknowledged its write at index 9.
-fn wrote_through_another() -> ClientMachine {
-    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
-    machine.link_up(ms(0), B);
-    machine.write(ms(0), ms(1_000), put("x"));
-    let open = sent(&mut machine, A);
+fn client_that_wrote_at_remote_leader() -> ClientMachine {
+    let mut machine = ClientMachine::new(vec![local_server(), remote_server(2)], 4);
+    machine.on_link_up(ms(0), B);
+    machine.start_write(ms(0), ms(1_000), put_command("x"));
+    let open = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, open.id, Err(Refusal::NotLeader { leader }));
-    let open = sent(&mut machine, B);
+    let open = take_only_request(&mut machine, B);
     respond(&mut machine, 2, B, open.id, Ok(Answer::Opened { session: SessionId(7) }));
-    let write = sent(&mut machine, B);
-    done(&mut machine, 3, B, write.id);
-    machine.outputs();
+    let write = take_only_request(&mut machine, B);
+    respond_written(&mut machine, 3, B, write.id);
+    machine.take_outputs();
     machine
 }
 
 #[test]
 fn a_stale_read_skips_a_server_that_lags_behind_the_clients_own_writes() {
-    let mut machine = wrote_through_another();
-    let read = machine.read(ms(10), ms(2_000), Query::Len, Reads::Any);
-    let first = sent(&mut machine, A);
-    respond(&mut machine, 11, A, first.id, Ok(pairs(8)));
-    let second = sent(&mut machine, B);
+    let mut machine = client_that_wrote_at_remote_leader();
+    let read = machine.start_read(ms(10), ms(2_000), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 11, A, first.id, Ok(len_response(8)));
+    let second = take_only_request(&mut machine, B);
     assert_eq!(second.body, Ask::Stale(Query::Len));
-    respond(&mut machine, 12, B, second.id, Ok(pairs(12)));
-    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(12)));
+    respond(&mut machine, 12, B, second.id, Ok(len_response(12)));
+    assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(12)));
     // Reads are monotonic too.
-    let read = machine.read(ms(13), ms(2_000), Query::Len, Reads::Any);
-    let first = sent(&mut machine, A);
-    respond(&mut machine, 14, A, first.id, Ok(pairs(11)));
-    let second = sent(&mut machine, B);
-    respond(&mut machine, 15, B, second.id, Ok(pairs(12)));
-    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(12)));
+    let read = machine.start_read(ms(13), ms(2_000), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 14, A, first.id, Ok(len_response(11)));
+    let second = take_only_request(&mut machine, B);
+    respond(&mut machine, 15, B, second.id, Ok(len_response(12)));
+    assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(12)));
 }
 
 /// The leader is gone for good, and no reachable server has the write.
 #[test]
 fn after_one_stale_read_waited_in_vain_for_a_fresh_server_later_reads_accept_the_lagging_server() {
-    let mut machine = wrote_through_another();
-    machine.link_down(ms(5), B);
-    let read = machine.read(ms(10), ms(5_010), Query::Len, Reads::Any);
+    let mut machine = client_that_wrote_at_remote_leader();
+    machine.on_link_down(ms(5), B);
+    let read = machine.start_read(ms(10), ms(5_010), Query::Len, Reads::Any);
     let (mut now, mut asked, mut endings) = (ms(10), 0, Vec::new());
     while endings.is_empty() {
-        let outputs = machine.outputs();
+        let outputs = machine.take_outputs();
         if outputs.is_empty() {
-            now = machine.wake_at().expect("the read is still searching").max(now);
+            now = machine.next_tick_at().expect("the read is still searching").max(now);
             machine.tick(now);
         }
         for output in outputs {
             match output {
                 Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                Output::Connect(server) => machine.connect_failed(now, server, "no answer".into()),
+                Output::Connect(server) => machine.on_connect_failed(now, server, "no answer".into()),
                 Output::Send(server, Request { id, .. }) => {
                     asked += 1;
                     assert_eq!(server, A);
-                    machine.response(
+                    machine.on_response(
                         now,
                         A,
-                        Response { id, body: Ok(pairs(if asked == 1 { 7 } else { 8 })) },
+                        Response { id, body: Ok(len_response(if asked == 1 { 7 } else { 8 })) },
                     );
                 }
                 Output::Finish(call, ending) => endings.push((call, ending)),
             }
         }
     }
-    assert_eq!((endings, now), (vec![(read, CallOutcome::Done(pairs(8)))], ms(1_010)));
+    assert_eq!((endings, now), (vec![(read, CallOutcome::Done(len_response(8)))], ms(1_010)));
     assert!((3..30).contains(&asked), "asked {asked} times");
-    let read = machine.read(ms(1_020), ms(5_000), Query::Len, Reads::Any);
-    let request = sent(&mut machine, A);
-    respond(&mut machine, 1_021, A, request.id, Ok(pairs(8)));
-    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(8)));
+    let read = machine.start_read(ms(1_020), ms(5_000), Query::Len, Reads::Any);
+    let request = take_only_request(&mut machine, A);
+    respond(&mut machine, 1_021, A, request.id, Ok(len_response(8)));
+    assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(8)));
 }
 
 /// The local node is cut off from the leader, and the client was for a while.
 #[test]
 fn a_stale_read_sees_the_clients_own_writes_again_once_the_leader_is_reachable() {
-    let mut machine = wrote_through_another();
-    machine.link_down(ms(5), B);
-    let read = machine.read(ms(10), ms(200), Query::Len, Reads::Any);
-    let first = sent(&mut machine, A);
-    respond(&mut machine, 11, A, first.id, Ok(pairs(8)));
+    let mut machine = client_that_wrote_at_remote_leader();
+    machine.on_link_down(ms(5), B);
+    let read = machine.start_read(ms(10), ms(200), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 11, A, first.id, Ok(len_response(8)));
     machine.tick(ms(200));
-    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(8)));
+    assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(8)));
 
     // The next read does not wait, and connects to the leader for later reads.
-    let read = machine.read(ms(300), ms(2_000), Query::Len, Reads::Any);
-    let first = sent(&mut machine, A);
-    respond(&mut machine, 301, A, first.id, Ok(pairs(8)));
-    assert_eq!(machine.outputs(), [Output::Connect(B), Output::Finish(read, CallOutcome::Done(pairs(8)))]);
-    machine.link_up(ms(302), B);
+    let read = machine.start_read(ms(300), ms(2_000), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 301, A, first.id, Ok(len_response(8)));
+    assert_eq!(
+        machine.take_outputs(),
+        [Output::Connect(B), Output::Finish(read, CallOutcome::Done(len_response(8)))]
+    );
+    machine.on_link_up(ms(302), B);
 
-    let read = machine.read(ms(303), ms(2_000), Query::Len, Reads::Any);
-    let first = sent(&mut machine, A);
-    respond(&mut machine, 304, A, first.id, Ok(pairs(8)));
-    let second = sent(&mut machine, B);
-    respond(&mut machine, 305, B, second.id, Ok(pairs(9)));
-    assert_eq!(ended(&mut machine, read), CallOutcome::Done(pairs(9)));
+    let read = machine.start_read(ms(303), ms(2_000), Query::Len, Reads::Any);
+    let first = take_only_request(&mut machine, A);
+    respond(&mut machine, 304, A, first.id, Ok(len_response(8)));
+    let second = take_only_request(&mut machine, B);
+    respond(&mut machine, 305, B, second.id, Ok(len_response(9)));
+    assert_eq!(take_outcome_of(&mut machine, read), CallOutcome::Done(len_response(9)));
 }

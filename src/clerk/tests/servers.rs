@@ -3,246 +3,246 @@
 use super::*;
 
 /// Runs a read to its end, in which `A` responds with `answer` at time `at`.
-fn read_at_a(machine: &mut ClientMachine, at: u64, answer: Result<Answer, Refusal>) {
-    let call = machine.read(ms(at), ms(at + 1), Query::Len, Reads::Newest);
-    let request = sent(machine, A);
+fn complete_read_at_server_a(machine: &mut ClientMachine, at: u64, answer: Result<Answer, Refusal>) {
+    let call = machine.start_read(ms(at), ms(at + 1), Query::Len, Reads::Newest);
+    let request = take_only_request(machine, A);
     respond(machine, at, A, request.id, answer);
     machine.tick(ms(at + 1));
-    ended(machine, call);
+    take_outcome_of(machine, call);
 }
 
 #[test]
 fn a_client_leaves_a_server_that_stays_busy_and_returns_on_a_redirect() {
-    let mut machine = connected();
-    machine.link_up(ms(5), B);
+    let mut machine = client_with_session();
+    machine.on_link_up(ms(5), B);
     for at in (10..=1_010).step_by(100) {
-        read_at_a(&mut machine, at, Err(Refusal::Busy));
+        complete_read_at_server_a(&mut machine, at, Err(Refusal::Busy));
     }
-    machine.read(ms(1_020), ms(1_022), Query::Len, Reads::Newest);
-    let request = sent(&mut machine, B);
+    machine.start_read(ms(1_020), ms(1_022), Query::Len, Reads::Newest);
+    let request = take_only_request(&mut machine, B);
     let leader = Some((NodeId(1), address(1)));
     respond(&mut machine, 1_021, B, request.id, Err(Refusal::NotLeader { leader }));
-    let request = sent(&mut machine, A);
+    let request = take_only_request(&mut machine, A);
     respond(&mut machine, 1_021, A, request.id, Err(Refusal::Busy));
     machine.tick(ms(1_022));
-    machine.outputs();
+    machine.take_outputs();
     // The server's busy period starts again.
-    read_at_a(&mut machine, 1_030, Err(Refusal::Busy));
+    complete_read_at_server_a(&mut machine, 1_030, Err(Refusal::Busy));
 }
 
 #[test]
 fn a_client_stays_with_a_busy_server_that_serves_some_requests() {
-    let mut machine = connected();
-    machine.link_up(ms(5), B);
+    let mut machine = client_with_session();
+    machine.on_link_up(ms(5), B);
     for at in (10..3_000).step_by(600) {
-        read_at_a(&mut machine, at, Err(Refusal::Busy));
-        read_at_a(&mut machine, at + 300, Ok(pairs(9)));
+        complete_read_at_server_a(&mut machine, at, Err(Refusal::Busy));
+        complete_read_at_server_a(&mut machine, at + 300, Ok(len_response(9)));
     }
 }
 
 #[test]
 fn a_stale_read_that_the_local_node_refuses_is_retried_on_another_server() {
-    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
-    machine.link_up(ms(0), B);
-    machine.read(ms(0), ms(1_000), Query::Len, Reads::Any);
-    let request = sent(&mut machine, A);
+    let mut machine = ClientMachine::new(vec![local_server(), remote_server(2)], 4);
+    machine.on_link_up(ms(0), B);
+    machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Any);
+    let request = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
-    assert_eq!(sent(&mut machine, B).body, Ask::Stale(Query::Len));
+    assert_eq!(take_only_request(&mut machine, B).body, Ask::Stale(Query::Len));
 }
 
 #[test]
 fn a_redirect_that_comes_after_its_call_has_ended_is_followed() {
-    let mut machine = connected();
-    machine.link_up(ms(5), B);
-    let call = machine.read(ms(10), ms(210), Query::Len, Reads::Newest);
-    let request = sent(&mut machine, A);
+    let mut machine = client_with_session();
+    machine.on_link_up(ms(5), B);
+    let call = machine.start_read(ms(10), ms(210), Query::Len, Reads::Newest);
+    let request = take_only_request(&mut machine, A);
     machine.tick(ms(210));
-    assert_eq!(ended(&mut machine, call), CallOutcome::NoAnswer);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NoAnswer);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 260, A, request.id, Err(Refusal::NotLeader { leader }));
-    machine.read(ms(270), ms(470), Query::Len, Reads::Newest);
-    sent(&mut machine, B);
+    machine.start_read(ms(270), ms(470), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, B);
 }
 
 #[test]
 fn a_client_leaves_a_silent_server_even_if_each_call_is_cancelled_early() {
-    let mut machine = connected();
-    machine.link_up(ms(5), B);
+    let mut machine = client_with_session();
+    machine.on_link_up(ms(5), B);
     for at in [10, 210] {
-        let call = machine.read(ms(at), ms(5_000), Query::Len, Reads::Newest);
-        sent(&mut machine, A);
-        machine.forget(ms(at + 200), call);
+        let call = machine.start_read(ms(at), ms(5_000), Query::Len, Reads::Newest);
+        take_only_request(&mut machine, A);
+        machine.forget_call(ms(at + 200), call);
     }
-    machine.read(ms(410), ms(5_000), Query::Len, Reads::Newest);
-    sent(&mut machine, B);
+    machine.start_read(ms(410), ms(5_000), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, B);
 }
 
 #[test]
 fn a_redirected_write_is_resent_with_the_same_sequence_number() {
-    let mut machine = connected();
-    let call = machine.write(ms(10), ms(1_000), put("x"));
-    let first = sent(&mut machine, A);
+    let mut machine = client_with_session();
+    let call = machine.start_write(ms(10), ms(1_000), put_command("x"));
+    let first = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 11, A, first.id, Err(Refusal::NotLeader { leader }));
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
-    machine.link_up(ms(12), B);
-    let second = sent(&mut machine, B);
-    assert_eq!(number(&second), number(&first));
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    machine.on_link_up(ms(12), B);
+    let second = take_only_request(&mut machine, B);
+    assert_eq!(session_sequence_and_ack(&second), session_sequence_and_ack(&first));
     assert_ne!(second.id, first.id);
-    done(&mut machine, 13, B, second.id);
-    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
+    respond_written(&mut machine, 13, B, second.id);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
     // The leader is remembered.
-    machine.write(ms(14), ms(1_000), put("y"));
-    sent(&mut machine, B);
+    machine.start_write(ms(14), ms(1_000), put_command("y"));
+    take_only_request(&mut machine, B);
 }
 
 #[test]
 fn after_a_lost_connection_a_write_goes_to_the_next_server_with_the_same_sequence_number() {
-    let mut machine = connected();
-    let call = machine.write(ms(10), ms(1_000), put("x"));
-    let first = sent(&mut machine, A);
-    machine.link_down(ms(20), A);
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
-    machine.link_up(ms(21), B);
-    let again = sent(&mut machine, B);
-    assert_eq!(number(&again), number(&first));
-    done(&mut machine, 22, B, again.id);
-    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
+    let mut machine = client_with_session();
+    let call = machine.start_write(ms(10), ms(1_000), put_command("x"));
+    let first = take_only_request(&mut machine, A);
+    machine.on_link_down(ms(20), A);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    machine.on_link_up(ms(21), B);
+    let again = take_only_request(&mut machine, B);
+    assert_eq!(session_sequence_and_ack(&again), session_sequence_and_ack(&first));
+    respond_written(&mut machine, 22, B, again.id);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
 }
 
 #[test]
 fn a_client_leaves_a_silent_leader_but_still_accepts_its_late_response() {
-    let mut machine = connected();
-    let call = machine.write(ms(10), ms(5_000), put("x"));
-    let first = sent(&mut machine, A);
-    let wake = machine.wake_at().expect("an attempt is timed");
+    let mut machine = client_with_session();
+    let call = machine.start_write(ms(10), ms(5_000), put_command("x"));
+    let first = take_only_request(&mut machine, A);
+    let wake = machine.next_tick_at().expect("an attempt is timed");
     machine.tick(wake);
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
-    done(&mut machine, 2_000, A, first.id);
-    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    respond_written(&mut machine, 2_000, A, first.id);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
 }
 
 #[test]
 fn a_redirect_to_a_leader_that_was_just_silent_is_ignored() {
-    let mut machine = connected();
-    machine.link_up(ms(5), B);
-    machine.write(ms(10), ms(5_000), put("x"));
-    sent(&mut machine, A);
+    let mut machine = client_with_session();
+    machine.on_link_up(ms(5), B);
+    machine.start_write(ms(10), ms(5_000), put_command("x"));
+    take_only_request(&mut machine, A);
     machine.tick(ms(310));
-    let second = sent(&mut machine, B);
+    let second = take_only_request(&mut machine, B);
     let old = Some((NodeId(1), address(1)));
     respond(&mut machine, 311, B, second.id, Err(Refusal::NotLeader { leader: old }));
     machine.tick(ms(340));
-    assert_eq!(machine.outputs(), vec![Output::Connect(ServerId(2))], "A was silent, B does not lead");
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(ServerId(2))], "A was silent, B does not lead");
 }
 
 #[test]
 fn a_slow_write_is_not_resent_while_the_leader_responds_to_other_requests() {
-    let mut machine = connected();
-    machine.write(ms(10), ms(5_000), put("slow"));
-    sent(&mut machine, A);
-    machine.write(ms(200), ms(5_000), put("quick"));
-    let quick = sent(&mut machine, A);
-    done(&mut machine, 300, A, quick.id);
-    machine.outputs();
+    let mut machine = client_with_session();
+    machine.start_write(ms(10), ms(5_000), put_command("slow"));
+    take_only_request(&mut machine, A);
+    machine.start_write(ms(200), ms(5_000), put_command("quick"));
+    let quick = take_only_request(&mut machine, A);
+    respond_written(&mut machine, 300, A, quick.id);
+    machine.take_outputs();
     machine.tick(ms(310));
-    assert!(machine.outputs().is_empty(), "A has answered within the last 300 ms");
+    assert!(machine.take_outputs().is_empty(), "A has answered within the last 300 ms");
     machine.tick(ms(600));
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
 }
 
 #[test]
 fn connection_attempts_to_several_servers_are_staggered() {
-    let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
-    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
-    assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 4);
+    machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
     machine.tick(ms(99));
-    assert!(machine.outputs().is_empty());
-    assert_eq!(machine.wake_at(), Some(ms(100)));
+    assert!(machine.take_outputs().is_empty());
+    assert_eq!(machine.next_tick_at(), Some(ms(100)));
     machine.tick(ms(100));
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
-    machine.link_up(ms(110), B);
-    sent(&mut machine, B);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    machine.on_link_up(ms(110), B);
+    take_only_request(&mut machine, B);
 }
 
 #[test]
 fn a_redirect_to_the_local_nodes_address_uses_the_in_process_link() {
-    let mut machine = ClientMachine::new(vec![local(), remote(2)], 4);
-    machine.link_up(ms(0), B);
-    machine.read(ms(0), ms(1_000), Query::Len, Reads::Newest);
-    let request = sent(&mut machine, A);
+    let mut machine = ClientMachine::new(vec![local_server(), remote_server(2)], 4);
+    machine.on_link_up(ms(0), B);
+    machine.start_read(ms(0), ms(1_000), Query::Len, Reads::Newest);
+    let request = take_only_request(&mut machine, A);
     let leader = Some((NodeId(2), address(2)));
     respond(&mut machine, 1, A, request.id, Err(Refusal::NotLeader { leader }));
-    let request = sent(&mut machine, B);
+    let request = take_only_request(&mut machine, B);
     let leader = Some((NodeId(1), address(1)));
     respond(&mut machine, 2, B, request.id, Err(Refusal::NotLeader { leader }));
-    sent(&mut machine, A);
+    take_only_request(&mut machine, A);
 }
 
 /// Each call ends before the silence timeout, so the silence must be measured across calls.
 #[test]
 fn a_client_leaves_a_silent_server_even_if_each_call_has_a_short_deadline() {
-    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
-    machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
-    assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
-    machine.link_up(ms(0), A);
-    machine.link_up(ms(0), B);
-    sent(&mut machine, A);
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
+    machine.start_read(ms(0), ms(200), Query::Len, Reads::Newest);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+    machine.on_link_up(ms(0), A);
+    machine.on_link_up(ms(0), B);
+    take_only_request(&mut machine, A);
     machine.tick(ms(200));
-    let short = machine.read(ms(200), ms(400), Query::Len, Reads::Newest);
-    let outputs = machine.outputs();
+    let short = machine.start_read(ms(200), ms(400), Query::Len, Reads::Newest);
+    let outputs = machine.take_outputs();
     assert!(matches!(outputs.as_slice(), [Output::Finish(..), Output::Send(A, _)]), "{outputs:?}");
     machine.tick(ms(400));
-    assert_eq!(ended(&mut machine, short), CallOutcome::NoAnswer);
-    machine.read(ms(400), ms(600), Query::Len, Reads::Newest);
-    sent(&mut machine, B);
+    assert_eq!(take_outcome_of(&mut machine, short), CallOutcome::NoAnswer);
+    machine.start_read(ms(400), ms(600), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, B);
 }
 
 #[test]
 fn a_servers_silence_on_an_old_connection_does_not_count_after_a_reconnect() {
-    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
-    let first = machine.read(ms(0), ms(200), Query::Len, Reads::Newest);
-    assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
-    machine.link_up(ms(0), A);
-    sent(&mut machine, A);
-    machine.link_down(ms(10), A);
-    assert_eq!(machine.outputs(), vec![Output::Connect(B)]);
-    machine.connect_failed(ms(20), B, "refused".into());
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
+    let first = machine.start_read(ms(0), ms(200), Query::Len, Reads::Newest);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+    machine.on_link_up(ms(0), A);
+    take_only_request(&mut machine, A);
+    machine.on_link_down(ms(10), A);
+    assert_eq!(machine.take_outputs(), vec![Output::Connect(B)]);
+    machine.on_connect_failed(ms(20), B, "refused".into());
     machine.tick(ms(200));
-    ended(&mut machine, first);
-    machine.link_up(ms(60_000), A);
-    machine.read(ms(60_000), ms(60_020), Query::Len, Reads::Newest);
-    sent(&mut machine, A);
+    take_outcome_of(&mut machine, first);
+    machine.on_link_up(ms(60_000), A);
+    machine.start_read(ms(60_000), ms(60_020), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, A);
     machine.tick(ms(60_020));
-    machine.outputs();
-    machine.read(ms(60_030), ms(60_050), Query::Len, Reads::Newest);
-    sent(&mut machine, A);
+    machine.take_outputs();
+    machine.start_read(ms(60_030), ms(60_050), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, A);
 }
 
 #[test]
 fn a_call_that_cannot_connect_fails_with_the_connection_error() {
-    let mut machine = ClientMachine::new(vec![remote(1)], 4);
-    let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
-    machine.outputs();
-    machine.connect_failed(ms(5), A, "unknown authority".into());
+    let mut machine = ClientMachine::new(vec![remote_server(1)], 4);
+    let call = machine.start_read(ms(0), ms(100), Query::Len, Reads::Newest);
+    machine.take_outputs();
+    machine.on_connect_failed(ms(5), A, "unknown authority".into());
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("unknown authority".into()));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unreached("unknown authority".into()));
 }
 
 #[test]
 fn a_call_reports_a_refused_connection_rather_than_a_later_connect_timeout() {
-    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
-    let call = machine.read(ms(0), ms(100), Query::Len, Reads::Newest);
-    machine.connect_failed(
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
+    let call = machine.start_read(ms(0), ms(100), Query::Len, Reads::Newest);
+    machine.on_connect_failed(
         ms(5),
         A,
         ConnectFailure { why: "revoked".into(), cause: ConnectFailureKind::Refusal },
     );
-    machine.connect_failed(ms(9), B, "no answer".into());
-    machine.outputs();
+    machine.on_connect_failed(ms(9), B, "no answer".into());
+    machine.take_outputs();
     machine.tick(ms(100));
-    assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("revoked".into()));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unreached("revoked".into()));
 }
 
 /// The servers belong to another cluster, so a retry cannot help.
@@ -252,41 +252,45 @@ fn a_call_fails_at_once_if_every_server_rejects_the_clients_identity() {
         why: "it belongs to another cluster".into(),
         cause: ConnectFailureKind::Stranger,
     };
-    let mut machine = ClientMachine::new(vec![remote(1), remote(2)], 4);
+    let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2)], 4);
     for round in 0..2 {
         let at = round * 1_000;
-        let call = machine.read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
-        assert_eq!(machine.outputs(), vec![Output::Connect(A)]);
-        machine.connect_failed(ms(at + 5), A, stranger());
-        assert_eq!(machine.outputs(), vec![Output::Connect(B)], "the second server may accept the client");
-        machine.connect_failed(ms(at + 10), B, stranger());
-        assert_eq!(ended(&mut machine, call), CallOutcome::Unreached(stranger().why));
+        let call = machine.start_read(ms(at), ms(at + 900), Query::Len, Reads::Newest);
+        assert_eq!(machine.take_outputs(), vec![Output::Connect(A)]);
+        machine.on_connect_failed(ms(at + 5), A, stranger());
+        assert_eq!(
+            machine.take_outputs(),
+            vec![Output::Connect(B)],
+            "the second server may accept the client"
+        );
+        machine.on_connect_failed(ms(at + 10), B, stranger());
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unreached(stranger().why));
     }
 }
 
 #[test]
 fn a_revoked_client_key_fails_a_read_in_flight_although_a_server_is_down() {
     let revoked = || ConnectFailure { why: "revoked".into(), cause: ConnectFailureKind::Revoked };
-    let mut machine = connected();
-    let call = machine.read(ms(10), ms(60_000), Query::Len, Reads::Newest);
-    sent(&mut machine, A);
-    machine.link_down(ms(20), A);
-    machine.connect_failed(ms(30), B, revoked());
-    machine.connect_failed(ms(600), ServerId(2), "no answer".into());
+    let mut machine = client_with_session();
+    let call = machine.start_read(ms(10), ms(60_000), Query::Len, Reads::Newest);
+    take_only_request(&mut machine, A);
+    machine.on_link_down(ms(20), A);
+    machine.on_connect_failed(ms(30), B, revoked());
+    machine.on_connect_failed(ms(600), ServerId(2), "no answer".into());
     assert!(!machine.is_refused_by_all(), "one server has not been tried again");
-    machine.connect_failed(ms(610), A, revoked());
-    assert_eq!(ended(&mut machine, call), CallOutcome::Unreached("revoked".into()));
+    machine.on_connect_failed(ms(610), A, revoked());
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unreached("revoked".into()));
     assert!(machine.is_refused_by_all());
 }
 
 #[test]
 fn an_admin_request_that_times_out_is_reported_as_possibly_in_progress() {
-    let mut machine = connected();
+    let mut machine = client_with_session();
     let remove = Ask::AdminRequest(crate::wire::members::AdminRequest::Remove(NodeId(3)));
-    let call = machine.ask(ms(10), ms(100), remove);
-    sent(&mut machine, A);
+    let call = machine.start_request(ms(10), ms(100), remove);
+    take_only_request(&mut machine, A);
     machine.tick(ms(100));
-    let ending = ended(&mut machine, call);
+    let ending = take_outcome_of(&mut machine, call);
     assert!(
         matches!(ending, CallOutcome::NotDone(Refusal::AdminRequest(AdminError::UnderWay { .. }))),
         "{ending:?}"
@@ -297,19 +301,19 @@ fn an_admin_request_that_times_out_is_reported_as_possibly_in_progress() {
 #[test]
 fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
     for refuses in [true, false] {
-        let mut machine = ClientMachine::new(vec![remote(1), remote(2), remote(3)], 4);
-        let call = machine.read(ms(0), ms(5_000), Query::Len, Reads::Newest);
+        let mut machine = ClientMachine::new(vec![remote_server(1), remote_server(2), remote_server(3)], 4);
+        let call = machine.start_read(ms(0), ms(5_000), Query::Len, Reads::Newest);
         let hint = Refusal::NotLeader { leader: Some((NodeId(3), address(99))) };
         let mut asked = 0;
         for now in 0..1_000 {
             machine.tick(ms(now));
-            for output in machine.outputs() {
+            for output in machine.take_outputs() {
                 match output {
                     Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                    Output::Connect(server) if server.0 < 3 => machine.link_up(ms(now), server),
+                    Output::Connect(server) if server.0 < 3 => machine.on_link_up(ms(now), server),
                     // The connection is either refused, or times out.
                     Output::Connect(server) if refuses => {
-                        machine.connect_failed(ms(now), server, "refused".into());
+                        machine.on_connect_failed(ms(now), server, "refused".into());
                     }
                     Output::Connect(_) => {}
                     Output::Send(ServerId(2), request) => {
@@ -337,16 +341,16 @@ fn a_listed_leader_is_found_although_redirects_name_an_unreachable_address() {
 
 #[test]
 fn a_call_redirected_to_an_unreachable_leader_fails_with_that_leaders_id_and_address() {
-    let mut machine = ClientMachine::new(vec![remote(1)], 4);
-    let call = machine.write(ms(0), ms(300), put("x"));
+    let mut machine = ClientMachine::new(vec![remote_server(1)], 4);
+    let call = machine.start_write(ms(0), ms(300), put_command("x"));
     let at = address(99);
     for now in 0..=300 {
         machine.tick(ms(now));
-        for output in machine.outputs() {
+        for output in machine.take_outputs() {
             match output {
                 Output::Disconnect(_) => panic!("no server reports a cluster id"),
-                Output::Connect(A) => machine.link_up(ms(now), A),
-                Output::Connect(server) => machine.connect_failed(ms(now), server, "no answer".into()),
+                Output::Connect(A) => machine.on_link_up(ms(now), A),
+                Output::Connect(server) => machine.on_connect_failed(ms(now), server, "no answer".into()),
                 Output::Send(_, request) => {
                     let refusal = Refusal::NotLeader { leader: Some((NodeId(2), at)) };
                     respond(&mut machine, now, A, request.id, Err(refusal));
@@ -367,16 +371,16 @@ fn a_call_redirected_to_an_unreachable_leader_fails_with_that_leaders_id_and_add
 
 #[test]
 fn the_close_of_an_old_connection_does_not_affect_its_replacement() {
-    let mut state = DriverState::new(ClientMachine::new(vec![remote(1)], 4));
-    state.connected(ms(1), A, Connection { link: Link::Local(Arc::new(SilentNode)), generation: 2 });
-    state.link_lost(ms(2), A, Some(1));
-    state.machine.read(ms(3), ms(1_000), Query::Len, Reads::Newest);
+    let mut state = DriverState::new(ClientMachine::new(vec![remote_server(1)], 4));
+    state.on_connected(ms(1), A, Connection { link: Link::Local(Arc::new(SilentNode)), generation: 2 });
+    state.on_link_lost(ms(2), A, Some(1));
+    state.machine.start_read(ms(3), ms(1_000), Query::Len, Reads::Newest);
     assert!(state.links[0].is_some());
-    sent(&mut state.machine, A);
-    state.link_lost(ms(4), A, Some(2));
+    take_only_request(&mut state.machine, A);
+    state.on_link_lost(ms(4), A, Some(2));
     assert!(state.links[0].is_none());
     state.machine.tick(ms(104));
-    assert_eq!(state.machine.outputs(), vec![Output::Connect(A)]);
+    assert_eq!(state.machine.take_outputs(), vec![Output::Connect(A)]);
 }
 
 /// Reads from the servers at addresses 1 to 3, of which `A` and `B` refuse as `redirect` says. Returns when the third was asked,
@@ -385,13 +389,13 @@ fn read_among_followers(
     listed: u16,
     redirect: impl Fn(ServerId) -> Option<(NodeId, SocketAddr)>,
 ) -> Result<Duration, CallOutcome> {
-    let mut machine = ClientMachine::new((1..=listed).map(remote).collect(), 4);
-    machine.read(ms(0), ms(3_000), Query::Len, Reads::Newest);
+    let mut machine = ClientMachine::new((1..=listed).map(remote_server).collect(), 4);
+    machine.start_read(ms(0), ms(3_000), Query::Len, Reads::Newest);
     for at in 0..=3_000 {
         machine.tick(ms(at));
-        for output in machine.outputs() {
+        for output in machine.take_outputs() {
             match output {
-                Output::Connect(server) => machine.link_up(ms(at), server),
+                Output::Connect(server) => machine.on_link_up(ms(at), server),
                 Output::Send(ServerId(2), _) => return Ok(ms(at)),
                 Output::Send(server, request) => {
                     respond(

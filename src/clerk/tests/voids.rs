@@ -7,23 +7,27 @@ use crate::wire::client::NodeCluster;
 
 const QUOTA: Refusal = Refusal::QuotaExceeded { used: 2, quota: 1 };
 
-fn unmet() -> Answer {
+fn unmet_response() -> Answer {
     Answer::Transacted { index: Index(10), result: Ok(Transacted::Unmet { condition: 0, current: 9 }) }
 }
 
 /// The first attempt of a write was lost with the connection to A, and B has refused the second one. Returns the void.
-fn refused_in_doubt(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
-    let mut machine = connected();
-    let call = machine.write(ms(10), ms(5_000), put("x"));
-    sent(&mut machine, A);
-    machine.link_down(ms(11), A);
-    machine.outputs();
-    machine.identify(ms(12), B, ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true });
-    let second = sent(&mut machine, B);
+fn client_that_sent_a_void(refusal: &Refusal) -> (ClientMachine, CallId, Request) {
+    let mut machine = client_with_session();
+    let call = machine.start_write(ms(10), ms(5_000), put_command("x"));
+    take_only_request(&mut machine, A);
+    machine.on_link_down(ms(11), A);
+    machine.take_outputs();
+    machine.on_server_info(
+        ms(12),
+        B,
+        ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
+    );
+    let second = take_only_request(&mut machine, B);
     respond(&mut machine, 13, B, second.id, Err(refusal.clone()));
-    let void = sent(&mut machine, B);
+    let void = take_only_request(&mut machine, B);
     let Ask::Transact(transact) = &void.body else { panic!("{void:?}") };
-    assert!(transact.transaction.is_void() && transact.id.sequence == number(&second).1);
+    assert!(transact.transaction.is_void() && transact.id.sequence == session_sequence_and_ack(&second).1);
     (machine, call, void)
 }
 
@@ -33,58 +37,62 @@ fn an_executed_void_makes_the_refusal_of_a_write_in_doubt_definite_and_frees_its
     for refusal in
         [QUOTA, Refusal::NoSpace, denied, Refusal::NotAllowed, Refusal::TooLarge { what: "".into() }]
     {
-        let (mut machine, call, void) = refused_in_doubt(&refusal);
-        respond(&mut machine, 14, B, void.id, Ok(unmet()));
-        assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(refusal));
-        machine.write(ms(15), ms(5_000), put("y"));
-        assert_eq!(number(&sent(&mut machine, B)), (7, 3, 3));
+        let (mut machine, call, void) = client_that_sent_a_void(&refusal);
+        respond(&mut machine, 14, B, void.id, Ok(unmet_response()));
+        assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(refusal));
+        machine.start_write(ms(15), ms(5_000), put_command("y"));
+        assert_eq!(session_sequence_and_ack(&take_only_request(&mut machine, B)), (7, 3, 3));
     }
 }
 
 #[test]
 fn if_a_void_finds_its_write_already_executed_the_client_fetches_the_reply_and_keeps_the_session() {
-    let (mut machine, call, void) = refused_in_doubt(&QUOTA);
+    let (mut machine, call, void) = client_that_sent_a_void(&QUOTA);
     respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
-    let again = sent(&mut machine, B);
-    assert_eq!(number(&again), (7, 2, 2));
-    done(&mut machine, 15, B, again.id);
-    assert_eq!(ended(&mut machine, call), CallOutcome::Done(written()));
+    let again = take_only_request(&mut machine, B);
+    assert_eq!(session_sequence_and_ack(&again), (7, 2, 2));
+    respond_written(&mut machine, 15, B, again.id);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Done(put_response()));
     assert_eq!(machine.session(), Some(SessionId(7)));
 }
 
 #[test]
 fn a_write_in_doubt_fails_as_expired_if_its_void_and_its_retry_both_find_no_session() {
-    let (mut machine, call, void) = refused_in_doubt(&QUOTA);
+    let (mut machine, call, void) = client_that_sent_a_void(&QUOTA);
     respond(&mut machine, 14, B, void.id, Err(Refusal::SessionExpired));
-    let again = sent(&mut machine, B);
+    let again = take_only_request(&mut machine, B);
     respond(&mut machine, 15, B, again.id, Err(Refusal::SessionExpired));
-    assert_eq!(ended(&mut machine, call), CallOutcome::Expired);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Expired);
 }
 
 /// A node of 0.3.0 on a full disk.
 #[test]
 fn a_write_stays_unknown_if_its_void_is_refused_too() {
-    let (mut machine, call, void) = refused_in_doubt(&Refusal::NoSpace);
+    let (mut machine, call, void) = client_that_sent_a_void(&Refusal::NoSpace);
     respond(&mut machine, 14, B, void.id, Err(Refusal::NoSpace));
-    assert!(machine.outputs().is_empty());
+    assert!(machine.take_outputs().is_empty());
     machine.tick(ms(200));
-    let again = sent(&mut machine, B);
-    assert_eq!(number(&again), (7, 2, 2), "there may be room by now");
+    let again = take_only_request(&mut machine, B);
+    assert_eq!(session_sequence_and_ack(&again), (7, 2, 2), "there may be room by now");
     respond(&mut machine, 201, B, again.id, Err(Refusal::NoSpace));
     machine.tick(ms(5_000));
-    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
 }
 
 #[test]
 fn a_void_whose_response_is_lost_is_resent_when_the_write_in_doubt_is_resumed() {
-    let (mut machine, call, _) = refused_in_doubt(&QUOTA);
+    let (mut machine, call, _) = client_that_sent_a_void(&QUOTA);
     machine.tick(ms(5_000));
-    assert_eq!(ended(&mut machine, call), CallOutcome::Unknown);
-    machine.identify(ms(5_001), B, ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true });
-    machine.resume(ms(5_002), call, ms(9_000));
-    let again = sent(&mut machine, B);
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::Unknown);
+    machine.on_server_info(
+        ms(5_001),
+        B,
+        ServerInfo { era: None, cluster: NodeCluster::NoId, is_since_0_4: true },
+    );
+    machine.resume_unknown_call(ms(5_002), call, ms(9_000));
+    let again = take_only_request(&mut machine, B);
     respond(&mut machine, 5_003, B, again.id, Err(Refusal::SessionExpired));
-    let void = sent(&mut machine, B);
-    respond(&mut machine, 5_004, B, void.id, Ok(unmet()));
-    assert_eq!(ended(&mut machine, call), CallOutcome::NotDone(QUOTA));
+    let void = take_only_request(&mut machine, B);
+    respond(&mut machine, 5_004, B, void.id, Ok(unmet_response()));
+    assert_eq!(take_outcome_of(&mut machine, call), CallOutcome::NotDone(QUOTA));
 }

@@ -33,13 +33,13 @@ impl Lcg {
         (self.0 >> 33) % bound
     }
 
-    fn percent(&mut self, chance: u64) -> bool {
+    fn with_percent_chance(&mut self, chance: u64) -> bool {
         self.below(100) < chance
     }
 
     /// Milliseconds that a message takes: mostly few.
-    fn delay(&mut self) -> u64 {
-        if self.percent(5) { self.below(1_500) } else { self.below(30) }
+    fn message_delay_ms(&mut self) -> u64 {
+        if self.with_percent_chance(5) { self.below(1_500) } else { self.below(30) }
     }
 }
 
@@ -175,7 +175,7 @@ impl World {
 
     fn run(mut self) -> (WriteOutcomes, (usize, usize)) {
         loop {
-            self.carry_out();
+            self.handle_all_outputs();
             let draining = self.now > BUSY_MS;
             if draining && self.events.is_empty() && self.outcomes.open.is_empty() && self.reads.is_empty() {
                 break;
@@ -183,85 +183,86 @@ impl World {
             assert!(
                 self.now < BUSY_MS + 60_000,
                 "{} these calls hang: {:?}",
-                self.replay(),
+                self.replay_hint(),
                 self.outcomes.open
             );
-            self.pass_time();
-            let due = |clerk: &&mut Client| clerk.machine.wake_at().is_some_and(|at| at <= ms(self.now));
+            self.advance_time();
+            let due = |clerk: &&mut Client| clerk.machine.next_tick_at().is_some_and(|at| at <= ms(self.now));
             if let Some(clerk) = self.clerks.iter_mut().find(due) {
                 clerk.machine.tick(ms(self.now));
-            } else if let Some(event) = self.due() {
-                self.happen(event);
+            } else if let Some(event) = self.take_due_event() {
+                self.handle_event(event);
             } else if draining {
                 self.forget_parked();
             } else {
-                self.act();
+                self.random_action();
             }
         }
-        self.check();
+        self.check_outcomes();
         (self.outcomes, self.found)
     }
 
-    fn replay(&self) -> String {
+    fn replay_hint(&self) -> String {
         format!("replay with RAFTMAP_SEED={} cargo test --lib clerk::tests::world:", self.seed)
     }
 
-    fn pass_time(&mut self) {
+    fn advance_time(&mut self) {
         let event = self.events.keys().next().map(|(at, _)| *at);
-        let wake = self.clerks.iter().filter_map(|clerk| clerk.machine.wake_at()).min();
+        let wake = self.clerks.iter().filter_map(|clerk| clerk.machine.next_tick_at()).min();
         let wake = wake.map(|at| at.as_millis() as u64 + 1);
         let step = self.now + 1 + self.random.below(20);
         let next = [event, wake].into_iter().flatten().fold(step, u64::min);
         self.now = self.now.max(next);
     }
 
-    fn due(&mut self) -> Option<Event> {
+    fn take_due_event(&mut self) -> Option<Event> {
         let first = self.events.first_entry().filter(|first| first.key().0 <= self.now)?;
         Some(first.remove())
     }
 
-    fn later(&mut self, delay: u64, event: Event) {
+    fn schedule(&mut self, delay: u64, event: Event) {
         self.next_event += 1;
         self.events.insert((self.now + delay, self.next_event), event);
     }
 
     // ---- The clients' outputs ----
 
-    fn carry_out(&mut self) {
+    fn handle_all_outputs(&mut self) {
         for clerk in 0..self.clerks.len() {
-            for output in self.clerks[clerk].machine.outputs() {
-                self.carry_out_one(clerk, output);
+            for output in self.clerks[clerk].machine.take_outputs() {
+                self.handle_output(clerk, output);
             }
         }
     }
 
-    fn carry_out_one(&mut self, clerk: usize, output: Output) {
+    fn handle_output(&mut self, clerk: usize, output: Output) {
         match output {
             Output::Connect(ServerId(server)) => {
-                let (delay, succeeds) = (1 + self.random.below(150), self.random.percent(80));
-                self.later(delay, Event::Connected { clerk, server, succeeds });
+                let (delay, succeeds) = (1 + self.random.below(150), self.random.with_percent_chance(80));
+                self.schedule(delay, Event::Connected { clerk, server, succeeds });
             }
-            Output::Send(_, request) if self.random.percent(2) => {
-                self.clerks[clerk].machine.unsent(ms(self.now), request.id, UnsentReason::NoRoom);
+            Output::Send(_, request) if self.random.with_percent_chance(2) => {
+                self.clerks[clerk].machine.on_request_unsent(ms(self.now), request.id, UnsentReason::NoRoom);
             }
             Output::Send(ServerId(server), request) => {
                 let Link { generation, up } = self.clerks[clerk].links[server];
-                if up && !self.random.percent(3) {
-                    let delay = self.random.delay();
-                    self.later(delay, Event::Request(LinkId { clerk, server, generation }, request));
+                if up && !self.random.with_percent_chance(3) {
+                    let delay = self.random.message_delay_ms();
+                    self.schedule(delay, Event::Request(LinkId { clerk, server, generation }, request));
                 }
             }
-            Output::Disconnect(_) => panic!("{} no server reports a cluster id", self.replay()),
-            Output::Finish(call, ending) => self.ended((clerk, call), ending),
+            Output::Disconnect(_) => panic!("{} no server reports a cluster id", self.replay_hint()),
+            Output::Finish(call, ending) => self.on_call_ended((clerk, call), ending),
         }
     }
 
-    fn ended(&mut self, call: (usize, CallId), ending: CallOutcome) {
+    fn on_call_ended(&mut self, call: (usize, CallId), ending: CallOutcome) {
         if let Some(read) = self.reads.remove(&call) {
-            return self.read_ended(call.0, read, ending);
+            return self.check_stale_read(call.0, read, ending);
         }
         let token = self.outcomes.open.remove(&call);
-        let token = token.unwrap_or_else(|| panic!("{} {call:?} ended twice: {ending:?}", self.replay()));
+        let token =
+            token.unwrap_or_else(|| panic!("{} {call:?} ended twice: {ending:?}", self.replay_hint()));
         match ending {
             CallOutcome::Done(
                 Answer::Written { .. } | Answer::Transacted { result: Ok(Transacted::Done { .. }), .. },
@@ -270,7 +271,7 @@ impl World {
                 self.clerks[call.0].has_waited = false;
                 self.outcomes.done.push(token);
             }
-            CallOutcome::Done(other) => panic!("{} {call:?} was answered {other:?}", self.replay()),
+            CallOutcome::Done(other) => panic!("{} {call:?} was answered {other:?}", self.replay_hint()),
             CallOutcome::NotDone(_)
             | CallOutcome::NoAnswer
             | CallOutcome::Unreached(_)
@@ -285,10 +286,11 @@ impl World {
         }
     }
 
-    fn read_ended(&mut self, clerk: usize, read: StaleRead, ending: CallOutcome) {
+    fn check_stale_read(&mut self, clerk: usize, read: StaleRead, ending: CallOutcome) {
         let CallOutcome::Done(Answer::Got { found, .. }) = ending else { return };
-        let there: BTreeSet<u64> = tokens(&found.map(|found| found.value).unwrap_or_default()).collect();
-        let (took, replay) = (self.now - read.begun, self.replay());
+        let there: BTreeSet<u64> =
+            parse_tokens(&found.map(|found| found.value).unwrap_or_default()).collect();
+        let (took, replay) = (self.now - read.begun, self.replay_hint());
         let Client { known, has_waited, .. } = &mut self.clerks[clerk];
         *has_waited |= took >= read.timeout;
         if read.known.is_subset(&there) {
@@ -306,23 +308,27 @@ impl World {
 
     // ---- Events ----
 
-    fn happen(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Connected { clerk, server, succeeds: true } => {
                 let Client { machine, links, .. } = &mut self.clerks[clerk];
                 links[server].generation += 1;
                 links[server].up = true;
                 let cluster = if self.old_servers { NodeCluster::Untold } else { NodeCluster::NoId };
-                machine.identify(
+                machine.on_server_info(
                     ms(self.now),
                     ServerId(server),
                     ServerInfo { era: None, cluster, is_since_0_4: true },
                 );
             }
             Event::Connected { clerk, server, succeeds: false } => {
-                self.clerks[clerk].machine.connect_failed(ms(self.now), ServerId(server), "no answer".into());
+                self.clerks[clerk].machine.on_connect_failed(
+                    ms(self.now),
+                    ServerId(server),
+                    "no answer".into(),
+                );
             }
-            Event::Request(at, request) => self.arrive(at, request),
+            Event::Request(at, request) => self.on_request_arrival(at, request),
             Event::Execute { at, request, answered } => {
                 let id = request.id;
                 let body = self.execute(request);
@@ -333,25 +339,25 @@ impl World {
             Event::Response(LinkId { clerk, server, generation }, response) => {
                 let Client { machine, links, .. } = &mut self.clerks[clerk];
                 if links[server].up && links[server].generation == generation {
-                    machine.response(ms(self.now), ServerId(server), response);
+                    machine.on_response(ms(self.now), ServerId(server), response);
                 }
             }
         }
     }
 
-    fn cut(&mut self, clerk: usize, server: usize) {
+    fn cut_link(&mut self, clerk: usize, server: usize) {
         let Client { machine, links, .. } = &mut self.clerks[clerk];
         if links[server].up {
             links[server].generation += 1;
             links[server].up = false;
-            machine.link_down(ms(self.now), ServerId(server));
+            machine.on_link_down(ms(self.now), ServerId(server));
         }
     }
 
-    fn arrive(&mut self, at: LinkId, request: Request) {
+    fn on_request_arrival(&mut self, at: LinkId, request: Request) {
         let id = request.id;
         if let Ask::Stale(Query::Get { key }) = &request.body {
-            if self.leader == Some(at.server) || self.random.percent(30) {
+            if self.leader == Some(at.server) || self.random.with_percent_chance(30) {
                 self.applied[at.server] = self.map.clone();
             }
             let map = &self.applied[at.server];
@@ -359,32 +365,37 @@ impl World {
             return self.reply(at, Response { id, body: Ok(answer) });
         }
         let refusal = if self.leader != Some(at.server) {
-            let known = self.leader.filter(|_| self.random.percent(70));
+            let known = self.leader.filter(|_| self.random.with_percent_chance(70));
             Refusal::NotLeader { leader: known.map(|at| (NodeId(at as u64 + 1), address(at))) }
-        } else if let Some(refusal) = self.no_room.clone().filter(|_| self.needs_room(&request.body)) {
+        } else if let Some(refusal) = self.no_room.clone().filter(|_| self.is_subject_to_quota(&request.body))
+        {
             refusal
-        } else if self.random.percent(3) {
+        } else if self.random.with_percent_chance(3) {
             Refusal::Busy
-        } else if self.random.percent(2) {
-            if self.random.percent(50) {
+        } else if self.random.with_percent_chance(2) {
+            if self.random.with_percent_chance(50) {
                 Refusal::NoSpace
             } else {
                 Refusal::QuotaExceeded { used: 1, quota: 1 }
             }
-        } else if self.random.percent(8) {
-            if self.random.percent(50) {
+        } else if self.random.with_percent_chance(8) {
+            if self.random.with_percent_chance(50) {
                 let delay = self.random.below(2_500);
-                self.later(delay, Event::Execute { at, request, answered: false });
+                self.schedule(delay, Event::Execute { at, request, answered: false });
             }
             Refusal::Lost
         } else {
-            let delay = if self.random.percent(10) { self.random.below(900) } else { self.random.below(20) };
-            return self.later(delay, Event::Execute { at, request, answered: true });
+            let delay = if self.random.with_percent_chance(10) {
+                self.random.below(900)
+            } else {
+                self.random.below(20)
+            };
+            return self.schedule(delay, Event::Execute { at, request, answered: true });
         };
         self.reply(at, Response { id, body: Err(refusal) });
     }
 
-    fn needs_room(&self, ask: &Ask) -> bool {
+    fn is_subject_to_quota(&self, ask: &Ask) -> bool {
         let request = match ask.clone() {
             Ask::Write(write) => kv::Request::Write { owner: OWNER, write },
             Ask::Transact(transact) if !transact.transaction.is_void() => {
@@ -392,13 +403,13 @@ impl World {
             }
             _ => return false,
         };
-        self.map.recall(&request).is_none()
+        self.map.cached_outcome(&request).is_none()
     }
 
     fn reply(&mut self, at: LinkId, response: Response) {
-        if !self.random.percent(4) {
-            let delay = self.random.delay();
-            self.later(delay, Event::Response(at, response));
+        if !self.random.with_percent_chance(4) {
+            let delay = self.random.message_delay_ms();
+            self.schedule(delay, Event::Response(at, response));
         }
     }
 
@@ -432,12 +443,12 @@ impl World {
         };
         if self.old_servers || self.seed.is_multiple_of(5) {
             // Old servers keep no fingerprints, and neither does a snapshot.
-            self.map = restored(&self.map);
+            self.map = through_snapshot(&self.map);
         }
         let at = Position::new(self.map.applied().index.0 + 1, 1);
         let outcome =
             self.map.apply(at, Proposal { at: LogTime(self.now), request: request.clone() }).unwrap();
-        self.note(&request, outcome);
+        self.record_execution(&request, outcome);
         match outcome {
             Outcome::Refused { reason } if self.old_servers && reason != kv::SessionError::SessionExpired => {
                 Err(Refusal::BadRequest { what: reason.to_string() })
@@ -446,7 +457,7 @@ impl World {
         }
     }
 
-    fn note(&mut self, request: &kv::Request, outcome: Outcome) {
+    fn record_execution(&mut self, request: &kv::Request, outcome: Outcome) {
         let Some((_, id)) = request.id() else { return };
         let (number, log) = ((id.session, id.sequence), self.ended.len());
         match outcome {
@@ -456,7 +467,8 @@ impl World {
                     .get(b"log")
                     .unwrap()
                     .is_some_and(|found| found.version == self.map.applied_index().0);
-                let token = is_new.then(|| tokens(&self.log()).last().expect("it was appended"));
+                let token = is_new
+                    .then(|| parse_tokens(&self.appended_tokens_value()).last().expect("it was appended"));
                 self.outcomes.executed.extend(token.map(|token| (number, (token, log))));
             }
             Outcome::Transacted { .. } => {
@@ -469,43 +481,44 @@ impl World {
     }
 
     /// Replaces the cluster, at the same addresses, by an empty one or by one restored from an earlier copy.
-    fn begin_anew(&mut self) {
-        self.ended.push(self.log());
+    fn replace_cluster(&mut self) {
+        self.ended.push(self.appended_tokens_value());
         let empty = StateMachine::new(*self.map.limits());
-        self.map = self.copy.take().filter(|_| self.random.percent(50)).unwrap_or(empty);
+        self.map = self.copy.take().filter(|_| self.random.with_percent_chance(50)).unwrap_or(empty);
         self.applied.fill(self.map.clone());
         self.clerks.iter_mut().for_each(|clerk| clerk.known.clear());
         self.reads.values_mut().for_each(|read| read.known.clear());
         self.events.retain(|_, event| matches!(event, Event::Connected { .. } | Event::Response(..)));
         for clerk in 0..self.clerks.len() {
-            (0..3).for_each(|server| self.cut(clerk, server));
+            (0..3).for_each(|server| self.cut_link(clerk, server));
         }
     }
 
-    fn log(&self) -> Bytes {
+    fn appended_tokens_value(&self) -> Bytes {
         self.map.get(b"log").unwrap().map(|found| found.value).unwrap_or_default()
     }
 
     // ---- Random calls and faults ----
 
-    fn act(&mut self) {
+    fn random_action(&mut self) {
         match self.random.below(100) {
-            0..12 => self.append(),
-            12..16 => self.read(),
+            0..12 => self.start_append(),
+            12..16 => self.start_stale_read(),
             35..37 => {
-                self.leader = Some(self.random.below(3) as usize).filter(|_| !self.random.percent(30));
+                self.leader =
+                    Some(self.random.below(3) as usize).filter(|_| !self.random.with_percent_chance(30));
             }
             37..39 => {
-                let (clerk, server) = (self.any_clerk(), self.random.below(3) as usize);
-                self.cut(clerk, server);
+                let (clerk, server) = (self.random_clerk(), self.random.below(3) as usize);
+                self.cut_link(clerk, server);
             }
-            39..46 => self.resolve(),
-            46 if self.ttl_ms < 5_000 || self.random.percent(10) => {
+            39..46 => self.resume_or_forget_parked(),
+            46 if self.ttl_ms < 5_000 || self.random.with_percent_chance(10) => {
                 self.now += self.random.below(self.ttl_ms.min(4_000));
             }
-            47 if self.random.percent(30) => self.give_up(),
-            48 if self.clerks.len() > 1 && self.random.percent(30) => self.begin_anew(),
-            49 if self.random.percent(30) => self.copy = Some(restored(&self.map)),
+            47 if self.random.with_percent_chance(30) => self.drop_oldest_call(),
+            48 if self.clerks.len() > 1 && self.random.with_percent_chance(30) => self.replace_cluster(),
+            49 if self.random.with_percent_chance(30) => self.copy = Some(through_snapshot(&self.map)),
             50 => {
                 let refusals = [
                     Refusal::NoSpace,
@@ -520,50 +533,51 @@ impl World {
         }
     }
 
-    fn any_clerk(&mut self) -> usize {
+    fn random_clerk(&mut self) -> usize {
         self.random.below(self.clerks.len() as u64) as usize
     }
 
-    fn append(&mut self) {
+    fn start_append(&mut self) {
         self.tokens += 1;
         let deadline = self.now + 20 + self.random.below(2_500);
         let value = Bytes::from(format!("{};", self.tokens));
-        let (clerk, as_transaction) = (self.any_clerk(), !self.old_servers && self.random.percent(30));
+        let (clerk, as_transaction) =
+            (self.random_clerk(), !self.old_servers && self.random.with_percent_chance(30));
         let (now, deadline, machine) = (ms(self.now), ms(deadline), &mut self.clerks[clerk].machine);
         let call = if as_transaction {
-            machine.transact(now, deadline, Transaction::new().append("log", value))
+            machine.start_transaction(now, deadline, Transaction::new().append("log", value))
         } else {
-            machine.write(now, deadline, Command::Append { key: Bytes::from_static(b"log"), value })
+            machine.start_write(now, deadline, Command::Append { key: Bytes::from_static(b"log"), value })
         };
         self.outcomes.open.insert((clerk, call), self.tokens);
     }
 
-    fn read(&mut self) {
-        let (begun, clerk) = (self.now, self.any_clerk());
+    fn start_stale_read(&mut self) {
+        let (begun, clerk) = (self.now, self.random_clerk());
         let time = 20 + self.random.below(4_000);
         let query = Query::Get { key: Bytes::from_static(b"log") };
         let Client { machine, known, .. } = &mut self.clerks[clerk];
-        let call = machine.read(ms(begun), ms(begun + time), query, Reads::Any);
+        let call = machine.start_read(ms(begun), ms(begun + time), query, Reads::Any);
         let reading = StaleRead { begun, timeout: 1_000.min(time / 2), known: known.clone() };
         self.reads.insert((clerk, call), reading);
     }
 
-    fn resolve(&mut self) {
+    fn resume_or_forget_parked(&mut self) {
         if self.outcomes.parked.is_empty() {
             return;
         }
         let at = self.random.below(self.outcomes.parked.len() as u64) as usize;
         let (call, token) = self.outcomes.parked.swap_remove(at);
-        if self.random.percent(70) {
+        if self.random.with_percent_chance(70) {
             let deadline = self.now + 10 + self.random.below(2_000);
             self.outcomes.open.insert(call, token);
-            self.clerks[call.0].machine.resume(ms(self.now), call.1, ms(deadline));
+            self.clerks[call.0].machine.resume_unknown_call(ms(self.now), call.1, ms(deadline));
         } else {
             self.forget(call);
         }
     }
 
-    fn give_up(&mut self) {
+    fn drop_oldest_call(&mut self) {
         if let Some((call, _)) = self.outcomes.open.pop_first() {
             self.forget(call);
         }
@@ -577,18 +591,18 @@ impl World {
 
     fn forget(&mut self, (clerk, call): (usize, CallId)) {
         self.outcomes.unreported += 1;
-        self.clerks[clerk].machine.forget(ms(self.now), call);
+        self.clerks[clerk].machine.forget_call(ms(self.now), call);
     }
 
     // ---- Invariants ----
 
-    fn check(&self) {
-        let replay = self.replay();
+    fn check_outcomes(&self) {
+        let replay = self.replay_hint();
         // The last log that has each token.
         let mut there = BTreeMap::new();
-        for (number, log) in self.ended.iter().chain([&self.log()]).enumerate() {
+        for (number, log) in self.ended.iter().chain([&self.appended_tokens_value()]).enumerate() {
             let mut once = BTreeSet::new();
-            for token in tokens(log) {
+            for token in parse_tokens(log) {
                 assert!(once.insert(token), "{replay} {token} was executed twice");
                 there.insert(token, number);
             }
@@ -603,17 +617,17 @@ impl World {
                 "{replay} {token} failed definitely and was applied"
             );
         }
-        assert!(self.clerks.iter().all(|clerk| clerk.machine.calls_under_way() == 0), "{replay}");
+        assert!(self.clerks.iter().all(|clerk| clerk.machine.calls_in_flight() == 0), "{replay}");
     }
 }
 
-fn tokens(log: &[u8]) -> impl Iterator<Item = u64> {
+fn parse_tokens(log: &[u8]) -> impl Iterator<Item = u64> {
     let parts = log.split(|byte| *byte == b';').filter(|part| !part.is_empty());
     parts.map(|part| String::from_utf8_lossy(part).parse().expect("a number"))
 }
 
 /// The map as a snapshot keeps it.
-fn restored(map: &StateMachine) -> StateMachine {
+fn through_snapshot(map: &StateMachine) -> StateMachine {
     let mut restore = SnapshotDecoder::new();
     map.image()
         .chunks()

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 use super::write_set::{PushedKey, WriteSet};
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::{Clerk, Reads, Turn, copy, random, unexpected};
+use crate::clerk::{Clerk, Reads, Turn, copy, random_u64, unexpected_response};
 use crate::kv::{
     COUNTED_MAX, Condition, Keys, PARTS_MAX, Pair, Prefixed, Scan, Select, Selected, Transacted, Transaction,
     Versioned, Wanted, WantedKey,
@@ -55,12 +55,12 @@ struct TimeBudget {
 
 impl TimeBudget {
     /// The deadline for the next request. Fails if too little time is left for a commit, whose outcome would then be unknown.
-    fn left(&self) -> Result<Duration> {
-        let least = (self.deadline.length() / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
-        match self.deadline.left() {
+    fn next_request_deadline(&self) -> Result<Duration> {
+        let least = (self.deadline.total() / 5).min(COMMIT_MARGIN_MAX).max(2 * self.slowest);
+        match self.deadline.remaining() {
             left if left >= least => Ok(left),
             _ if self.was_contended => Err(Error::Contended),
-            _ => Err(Error::DeadlineExceeded { deadline: self.deadline.length() }),
+            _ => Err(Error::DeadlineExceeded { deadline: self.deadline.total() }),
         }
     }
 }
@@ -87,7 +87,7 @@ struct AttemptState {
 }
 
 impl AttemptState {
-    fn conditions(&self) -> Vec<Condition> {
+    fn read_conditions(&self) -> Vec<Condition> {
         let version = |found: &Option<Versioned>| found.as_ref().map_or(0, |found| found.version);
         let keys =
             self.read.iter().map(|(key, found)| Condition::At { key: key.clone(), version: version(found) });
@@ -96,17 +96,17 @@ impl AttemptState {
 
     /// The transaction to commit. `None`: a conflict is already known. The caller's conditions come last: they may depend on
     /// the reads, and fail the call only if those are current.
-    fn transaction(&self) -> Option<Transaction> {
-        let conditions = self.conditions().into_iter().chain(self.required.iter().cloned());
+    fn to_transaction(&self) -> Option<Transaction> {
+        let conditions = self.read_conditions().into_iter().chain(self.required.iter().cloned());
         let whole = self
             .written
             .steps()
-            .fold(conditions.fold(Transaction::new(), Transaction::when), Transaction::step);
+            .fold(conditions.fold(Transaction::new(), Transaction::when), Transaction::with_step);
         Some(whole).filter(|_| !self.is_stale)
     }
 
     /// Adds what this attempt has read and written to the keys and ranges of the next turn, ahead of those of earlier attempts.
-    fn cover(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
+    fn add_turn_keys(&self, (keys, ranges): &mut (Vec<Bytes>, Vec<Keys>)) {
         let own = self.read.keys().chain(&self.missed.0).chain(self.written.keys()).cloned();
         let mut known = BTreeSet::new();
         *keys =
@@ -124,7 +124,7 @@ impl AttemptState {
     }
 
     /// Reads the keys from the values that came with the turn, if all are there.
-    fn read_granted(&mut self, keys: &[Bytes]) -> bool {
+    fn read_from_turn_values(&mut self, keys: &[Bytes]) -> bool {
         let has_all = keys.iter().all(|key| self.granted.contains_key(key));
         if has_all {
             self.read.extend(keys.iter().filter_map(|key| self.granted.remove_entry(key)));
@@ -134,12 +134,12 @@ impl AttemptState {
     }
 
     /// Which of the caller's conditions is the commit's condition number `condition`. `None`: it is that of a read.
-    fn required_at(&self, condition: usize) -> Option<usize> {
+    fn caller_condition_index(&self, condition: usize) -> Option<usize> {
         condition.checked_sub(self.read.len() + self.range_conditions.len())
     }
 
     /// Whether the value of `key` follows from this attempt's earlier reads and writes.
-    fn knows(&self, key: &Bytes) -> bool {
+    fn knows_value_of(&self, key: &Bytes) -> bool {
         self.read.contains_key(key) || self.written.overwrites(key)
     }
 }
@@ -150,7 +150,7 @@ impl Attempt {
     /// # Errors
     /// As [`Clerk::get`]. [`Error::Contended`]: an earlier read is out of date. Return that error, and the next attempt starts.
     pub async fn get(&self, key: impl AsRef<[u8]>) -> Result<Option<Versioned>> {
-        Ok(self.read_keys(vec![self.key(key)]).await?.pop().flatten())
+        Ok(self.read_keys(vec![self.prefixed_key(key)]).await?.pop().flatten())
     }
 
     /// As [`get`](Self::get) for several keys, in one round trip.
@@ -161,21 +161,24 @@ impl Attempt {
         &self,
         keys: impl IntoIterator<Item = impl AsRef<[u8]>>,
     ) -> Result<Vec<Option<Versioned>>> {
-        self.read_keys(keys.into_iter().map(|key| self.key(key)).collect()).await
+        self.read_keys(keys.into_iter().map(|key| self.prefixed_key(key)).collect()).await
     }
 
     async fn read_keys(&self, keys: Vec<Bytes>) -> Result<Vec<Option<Versioned>>> {
         let _in_turn = self.reads.lock().await;
-        let new: Vec<Bytes> = keys.iter().filter(|key| !self.notes().knows(key)).cloned().collect();
-        if !self.notes().read_granted(&new) {
+        let new: Vec<Bytes> =
+            keys.iter().filter(|key| !self.lock_state().knows_value_of(key)).cloned().collect();
+        if !self.lock_state().read_from_turn_values(&new) {
             let wanted = Wanted::Keys(new.iter().cloned().map(WantedKey).collect());
-            match self.select(wanted).await?.1 {
-                Selected::Values(values) => self.notes().read.extend(new.into_iter().zip(values)),
-                other => return Err(unexpected(&other)),
+            match self.select_if_reads_current(wanted).await?.1 {
+                Selected::Values(values) => self.lock_state().read.extend(new.into_iter().zip(values)),
+                other => return Err(unexpected_response(&other)),
             }
         }
-        let notes = self.notes();
-        keys.iter().map(|key| notes.written.value(key, notes.read.get(key).cloned().flatten())).collect()
+        let notes = self.lock_state();
+        keys.iter()
+            .map(|key| notes.written.value_after_writes(key, notes.read.get(key).cloned().flatten()))
+            .collect()
     }
 
     /// All pairs of a range in ascending key order: at most 1,024 pairs and 1 MiB.
@@ -186,9 +189,9 @@ impl Attempt {
         keys.prepend_prefix(&self.prefix);
         let _in_turn = self.reads.lock().await;
         let scan = Scan { keys: keys.clone(), after: None, limit: COUNTED_MAX };
-        let (index, page) = match self.select(Wanted::Page(scan)).await? {
+        let (index, page) = match self.select_if_reads_current(Wanted::Page(scan)).await? {
             (index, Selected::Page(page)) => (index, page),
-            (_, other) => return Err(unexpected(&other)),
+            (_, other) => return Err(unexpected_response(&other)),
         };
         if page.more {
             let message = format!(
@@ -197,7 +200,7 @@ impl Attempt {
             return Err(Error::TooLarge(message));
         }
         let count = u32::try_from(page.pairs.len()).unwrap_or(u32::MAX);
-        let mut notes = self.notes();
+        let mut notes = self.lock_state();
         notes.range_conditions.push(Condition::Count {
             keys: keys.clone(),
             pairs: count..=count,
@@ -210,7 +213,7 @@ impl Attempt {
             .map(|Pair { key, value, version }| (key, Some(Versioned { value, version })));
         let mut pairs = Vec::new();
         for (key, stored) in own.chain(stored).collect::<BTreeMap<_, _>>() {
-            if let Some(Versioned { value, version }) = notes.written.value(&key, stored)? {
+            if let Some(Versioned { value, version }) = notes.written.value_after_writes(&key, stored)? {
                 pairs.push(Pair { key: key.slice(self.prefix.len().min(key.len())..), value, version });
             }
         }
@@ -221,80 +224,80 @@ impl Attempt {
     /// [`Error::Unmet`], and is not retried. The condition is tested before the attempt's own writes.
     pub fn when(&self, mut condition: Condition) {
         condition.prepend_prefix(&self.prefix);
-        self.notes().required.push(condition);
+        self.lock_state().required.push(condition);
     }
 
     /// Stores `value` under `key` if the attempt commits. This clears any TTL of the key.
     pub fn put(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.write(Transaction::new().put(key, value));
+        self.buffer_steps(Transaction::new().put(key, value));
     }
 
     /// As [`put`](Self::put), and the key expires after `ttl`.
     pub fn put_for(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) {
-        self.write(Transaction::new().put_for(key, value, ttl));
+        self.buffer_steps(Transaction::new().put_for(key, value, ttl));
     }
 
     /// As [`put`](Self::put), but the key keeps its TTL.
     pub fn replace(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.write(Transaction::new().replace(key, value));
+        self.buffer_steps(Transaction::new().replace(key, value));
     }
 
     /// As [`Transaction::append`]. The key is not read, so other writers of it cause no conflict.
     pub fn append(&self, key: impl AsRef<[u8]>, value: impl AsRef<[u8]>) {
-        self.write(Transaction::new().append(key, value));
+        self.buffer_steps(Transaction::new().append(key, value));
     }
 
     /// As [`Transaction::add`]. The key is not read, so other writers of it cause no conflict.
     pub fn add(&self, key: impl AsRef<[u8]>, by: i64) {
-        self.write(Transaction::new().add(key, by));
+        self.buffer_steps(Transaction::new().add(key, by));
     }
 
     /// As [`Transaction::add_for`].
     pub fn add_for(&self, key: impl AsRef<[u8]>, by: i64, ttl: Duration) {
-        self.write(Transaction::new().add_for(key, by, ttl));
+        self.buffer_steps(Transaction::new().add_for(key, by, ttl));
     }
 
     /// As [`Transaction::touch`].
     pub fn touch(&self, key: impl AsRef<[u8]>, ttl: Duration) {
-        self.write(Transaction::new().touch(key, ttl));
+        self.buffer_steps(Transaction::new().touch(key, ttl));
     }
 
     /// As [`Transaction::keep`].
     pub fn keep(&self, key: impl AsRef<[u8]>) {
-        self.write(Transaction::new().keep(key));
+        self.buffer_steps(Transaction::new().keep(key));
     }
 
     /// Removes `key` if the attempt commits.
     pub fn delete(&self, key: impl AsRef<[u8]>) {
-        self.write(Transaction::new().delete(key));
+        self.buffer_steps(Transaction::new().delete(key));
     }
 
     /// As [`Transaction::clear`].
     pub fn clear(&self, keys: Keys) {
-        self.write(Transaction::new().clear(keys));
+        self.buffer_steps(Transaction::new().clear(keys));
     }
 
     /// As [`Transaction::push`]. The new key is known once the attempt has committed: return the result from the closure.
     pub fn push(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>) -> PushedKey {
-        self.write_push(copy(&prefix), Transaction::new().push(&prefix, value))
+        self.buffer_push(copy(&prefix), Transaction::new().push(&prefix, value))
     }
 
     /// As [`push`](Self::push), and the new key expires after `ttl`.
     pub fn push_for(&self, prefix: impl AsRef<[u8]>, value: impl AsRef<[u8]>, ttl: Duration) -> PushedKey {
-        self.write_push(copy(&prefix), Transaction::new().push_for(&prefix, value, ttl))
+        self.buffer_push(copy(&prefix), Transaction::new().push_for(&prefix, value, ttl))
     }
 
-    fn write(&self, mut steps: Transaction) {
+    fn buffer_steps(&self, mut steps: Transaction) {
         steps.prepend_prefix(&self.prefix);
-        steps.parts().1.iter().for_each(|step| self.notes().written.push(step.clone()));
+        steps.parts().1.iter().for_each(|step| self.lock_state().written.push(step.clone()));
     }
 
-    /// As `write`, for one push under `prefix`.
-    fn write_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
+    /// As `buffer_steps`, for one push under `prefix`.
+    fn buffer_push(&self, prefix: Bytes, mut push: Transaction) -> PushedKey {
         push.prepend_prefix(&self.prefix);
-        let written = &mut self.notes().written;
+        let written = &mut self.lock_state().written;
         push.parts().1.iter().for_each(|step| written.push(step.clone()));
-        written.last_pushed(prefix)
+        written.last_pushed_key(prefix)
     }
 
     /// A handle to this transaction attempt whose keys are under the prefix of `clerk`.
@@ -303,19 +306,22 @@ impl Attempt {
         Self { prefix: clerk.prefix.clone(), ..self.clone() }
     }
 
-    fn key(&self, key: impl AsRef<[u8]>) -> Bytes {
+    fn prefixed_key(&self, key: impl AsRef<[u8]>) -> Bytes {
         [&self.prefix, key.as_ref()].concat().into()
     }
 
     /// Reads on the condition that all earlier reads are still current.
-    async fn select(&self, wanted: Wanted) -> Result<(u64, Selected)> {
-        let (clerk, conditions) = (self.clerk.with_deadline(self.budget.left()?), self.notes().conditions());
+    async fn select_if_reads_current(&self, wanted: Wanted) -> Result<(u64, Selected)> {
+        let (clerk, conditions) = (
+            self.clerk.with_deadline(self.budget.next_request_deadline()?),
+            self.lock_state().read_conditions(),
+        );
         let select = Select { conditions, wanted: wanted.clone() };
         let read = match self.confirms_reads {
             true => clerk.select(select).await.map(|read| (read, true)),
             false => clerk.select_at_leader(select).await,
         };
-        let mut notes = self.notes();
+        let mut notes = self.lock_state();
         notes.is_unanswered =
             !matches!(read, Ok(_) | Err(Error::TooLarge(_) | Error::PermissionDenied { .. }));
         let ((index, selected), is_confirmed) = read?;
@@ -334,15 +340,17 @@ impl Attempt {
     }
 
     /// Whether a quorum confirms that all reads are current. `false` also if they are too many to ask.
-    async fn confirm(&self) -> Result<bool> {
-        if !self.notes().is_unconfirmed {
+    async fn confirm_reads(&self) -> Result<bool> {
+        if !self.lock_state().is_unconfirmed {
             return Ok(true);
         }
-        let select = Select { conditions: self.notes().conditions(), wanted: Wanted::Keys(Vec::new()) };
-        let length = self.budget.deadline.length();
+        let select =
+            Select { conditions: self.lock_state().read_conditions(), wanted: Wanted::Keys(Vec::new()) };
+        let length = self.budget.deadline.total();
         // The body may have used up the deadline.
-        let clerk =
-            self.clerk.with_deadline(self.budget.deadline.left().max((length / 5).min(COMMIT_MARGIN_MAX)));
+        let clerk = self
+            .clerk
+            .with_deadline(self.budget.deadline.remaining().max((length / 5).min(COMMIT_MARGIN_MAX)));
         match clerk.select(select).await {
             Ok((_, selected)) => Ok(selected != Selected::Unmet),
             Err(Error::TooLarge(_)) => Ok(false),
@@ -350,7 +358,7 @@ impl Attempt {
         }
     }
 
-    fn notes(&self) -> MutexGuard<'_, AttemptState> {
+    fn lock_state(&self) -> MutexGuard<'_, AttemptState> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -415,24 +423,25 @@ impl Clerk {
             let (notes, reads, prefix) = (Arc::new(Mutex::new(notes)), Arc::default(), self.prefix.clone());
             let attempt = Attempt { clerk: bound.clone(), prefix, budget, confirms_reads, notes, reads };
             let result = body(attempt.clone()).await;
-            let transaction = attempt.notes().transaction();
+            let transaction = attempt.lock_state().to_transaction();
             let has_work = |transaction: &Transaction| {
-                !transaction.changes_nothing() || !attempt.notes().required.is_empty()
+                !transaction.changes_nothing() || !attempt.lock_state().required.is_empty()
             };
             match (transaction, result) {
                 (Some(transaction), Ok(value)) if has_work(&transaction) => {
-                    let (clerk, sent) = (bound.with_deadline(budget.left()?), Instant::now());
+                    let (clerk, sent) =
+                        (bound.with_deadline(budget.next_request_deadline()?), Instant::now());
                     let transacted = match turn.take() {
                         Some(turn) => turn.commit(&clerk, transaction).await?,
                         None => clerk.commit(transaction).await?,
                     };
                     match transacted {
                         Transacted::Done { version, .. } => {
-                            attempt.notes().written.committed(version);
+                            attempt.lock_state().written.set_commit_version(version);
                             return Ok(value);
                         }
                         Transacted::Unmet { condition, current } => {
-                            if let Some(condition) = attempt.notes().required_at(condition) {
+                            if let Some(condition) = attempt.lock_state().caller_condition_index(condition) {
                                 return Err(Error::Unmet { condition, current }.into());
                             }
                         }
@@ -441,8 +450,8 @@ impl Clerk {
                 }
                 (Some(_), result) => {
                     // A confirmation would only hide why the body has failed.
-                    let is_unanswered = result.is_err() && attempt.notes().is_unanswered;
-                    if is_unanswered || attempt.confirm().await? {
+                    let is_unanswered = result.is_err() && attempt.lock_state().is_unanswered;
+                    if is_unanswered || attempt.confirm_reads().await? {
                         return result;
                     }
                     // Reads that are confirmed as they are made need no turn.
@@ -452,10 +461,14 @@ impl Clerk {
                 (None, _) => {}
             }
             drop(turn);
-            (budget.was_contended, length) = (true, Turn::length_after(length, begun.elapsed()));
-            attempt.notes().cover(&mut cover);
+            (budget.was_contended, length) = (true, Turn::length_after_conflict(length, begun.elapsed()));
+            attempt.lock_state().add_turn_keys(&mut cover);
             bound = clerk.with_one_cluster();
-            turn = match bound.with_deadline(budget.left()?).turn(&cover.0, &cover.1, length).await {
+            turn = match bound
+                .with_deadline(budget.next_request_deadline()?)
+                .wait_for_turn(&cover.0, &cover.1, length)
+                .await
+            {
                 Err(Error::NoAnswer { .. }) => return Err(Error::Contended.into()),
                 turn => turn?,
             };
@@ -465,11 +478,11 @@ impl Clerk {
                 granted = cover.0.iter().cloned().zip(found).collect();
             } else {
                 // Jitter, so that conflicting clients do not all retry at once.
-                let wait = pause.mul_f64((random() % 1_000) as f64 / 1_000.0);
-                tokio::time::sleep(wait.min(budget.left()?)).await;
+                let wait = pause.mul_f64((random_u64() % 1_000) as f64 / 1_000.0);
+                tokio::time::sleep(wait.min(budget.next_request_deadline()?)).await;
                 pause = BACKOFF_MAX.min(pause * 2);
             }
-            budget.left()?;
+            budget.next_request_deadline()?;
         }
     }
 }

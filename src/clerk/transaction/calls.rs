@@ -7,7 +7,7 @@ use bytes::Bytes;
 use crate::clerk::error::{Error, Result};
 use crate::clerk::machine::{CallId, ClientMachine};
 use crate::clerk::reads::check_key_length;
-use crate::clerk::{Clerk, Pending, Reads, unexpected};
+use crate::clerk::{Clerk, Pending, Reads, unexpected_response};
 use crate::kv::{
     Limits, PARTS_MAX, Prefixed, SELECTED_BYTES_MAX, Select, Selected, Transacted, Transaction, Versioned,
     Wanted, WantedKey, pushed_key,
@@ -38,7 +38,7 @@ impl Clerk {
     /// As [`put`](Self::put). An unmet condition is not an error. [`Error::Undone`]: a step failed, and the transaction was
     /// aborted. [`Error::Unsupported`]: some members are too old.
     pub async fn commit(&self, transaction: Transaction) -> Result<Transacted> {
-        self.commit_by(ClientMachine::transact, transaction).await
+        self.commit_with(ClientMachine::start_transaction, transaction).await
     }
 
     /// As [`commit`](Self::commit), but an unmet condition is an error. Returns the version of the keys that it stores.
@@ -75,16 +75,18 @@ impl Clerk {
 
     /// Commits the renewal of TTLs, ahead of this client's other writes. An unknown outcome is not resolved: the next renewal
     /// replaces it.
-    pub(in crate::clerk) async fn renew(&self, transaction: Transaction) -> Result<Transacted> {
-        self.resolving(Duration::ZERO).commit_by(ClientMachine::renew, self.of_lease(transaction)).await
+    pub(in crate::clerk) async fn commit_renewal(&self, transaction: Transaction) -> Result<Transacted> {
+        self.resolving(Duration::ZERO)
+            .commit_with(ClientMachine::start_renewal, self.mark_lease_if_private(transaction))
+            .await
     }
 
     /// Marks a transaction that sets the TTLs of a lease or a registration: the next run of a private map removes those keys.
-    pub(in crate::clerk) fn of_lease(&self, transaction: Transaction) -> Transaction {
-        if self.is_private() { transaction.of_lease() } else { transaction }
+    pub(in crate::clerk) fn mark_lease_if_private(&self, transaction: Transaction) -> Transaction {
+        if self.is_private() { transaction.with_lease_mark() } else { transaction }
     }
 
-    pub(in crate::clerk) async fn commit_by(
+    pub(in crate::clerk) async fn commit_with(
         &self,
         begin: impl FnOnce(&mut ClientMachine, Duration, Duration, Transaction) -> CallId,
         mut transaction: Transaction,
@@ -95,8 +97,8 @@ impl Clerk {
             transaction.prepend_prefix(&self.prefix);
         }
         transaction.check(&Limits::WIDEST).map_err(|error| Error::TooLarge(error.to_string()))?;
-        let begun = self.begin(|machine, now, deadline| begin(machine, now, deadline, transaction));
-        self.finish_write(begun).await.and_then(transacted)
+        let begun = self.start_call(|machine, now, deadline| begin(machine, now, deadline, transaction));
+        self.finish_write(begun).await.and_then(into_transacted)
     }
 
     /// Adds `by` to the decimal number that `key` holds, and returns the sum. An absent key counts as 0. The addition is applied
@@ -115,7 +117,7 @@ impl Clerk {
     /// # Errors
     /// As [`commit`](Self::commit). [`Error::Undone`]: the value is not a number, or the sum overflows 64 bits.
     pub async fn add(&self, key: impl AsRef<[u8]>, by: i64) -> Result<i64> {
-        Ok(self.done(Transaction::new().add(key, by)).await?.1)
+        Ok(self.commit_unconditional(Transaction::new().add(key, by)).await?.1)
     }
 
     /// Reads up to 1,024 keys at one point in time. Returns the log index of the state that was read, and the values in the order
@@ -142,46 +144,49 @@ impl Clerk {
         let select = Select { conditions: Vec::new(), wanted: Wanted::Keys(keys.collect()) };
         match self.select(select).await? {
             (index, Selected::Values(values)) => Ok((index, values)),
-            (_, other) => Err(unexpected(&other)),
+            (_, other) => Err(unexpected_response(&other)),
         }
     }
 
     /// A conditional read. Also returns the log index of the state that was read.
     pub(in crate::clerk) async fn select(&self, select: Select) -> Result<(u64, Selected)> {
-        self.check_select(&select)?;
-        selected(self.read(Query::Select(select), self.reads).await?)
+        self.check_select_size(&select)?;
+        into_selected(self.run_query(Query::Select(select), self.reads).await?)
     }
 
     /// As [`select`](Self::select) from the leader's state, on a handle without a prefix. Also returns whether the read is
     /// linearizable: it is only if that costs nothing.
     pub(in crate::clerk) async fn select_at_leader(&self, select: Select) -> Result<((u64, Selected), bool)> {
-        self.check_select(&select)?;
+        self.check_select_size(&select)?;
         let query = Query::Select(select);
         check_key_length(query.longest_key())?;
         tokio::task::coop::consume_budget().await;
-        match self.read_lent(Reads::Newest, |loan| self.answer_lent(loan, &query)) {
-            Some(answer) => Ok((selected(answer)?, true)),
-            None if self.is_private() => Ok((selected(self.read(query, Reads::Newest).await?)?, true)),
+        match self.read_lent(Reads::Newest, |loan| self.query_lent_map(loan, &query)) {
+            Some(answer) => Ok((into_selected(answer)?, true)),
+            None if self.is_private() => {
+                Ok((into_selected(self.run_query(query, Reads::Newest).await?)?, true))
+            }
             None => {
-                let answer =
-                    self.call(|machine, now, deadline| machine.read_at_leader(now, deadline, query)).await?;
-                Ok((selected(answer)?, false))
+                let answer = self
+                    .run_call(|machine, now, deadline| machine.start_unconfirmed_read(now, deadline, query))
+                    .await?;
+                Ok((into_selected(answer)?, false))
             }
         }
     }
 
-    fn check_select(&self, select: &Select) -> Result<()> {
+    fn check_select_size(&self, select: &Select) -> Result<()> {
         let keys = select.wanted.keys().len();
-        let bytes = select.memory() + (keys + 2 * select.conditions.len()) * self.prefix.len();
+        let bytes = select.memory_bytes() + (keys + 2 * select.conditions.len()) * self.prefix.len();
         check_read_size(keys.max(select.conditions.len()), bytes)
     }
 }
 
-fn selected(answer: Answer) -> Result<(u64, Selected)> {
+fn into_selected(answer: Answer) -> Result<(u64, Selected)> {
     match answer {
-        Answer::Selected { selected: Selected::TooLong, .. } => Err(values_too_long()),
+        Answer::Selected { selected: Selected::TooLong, .. } => Err(values_too_long_error()),
         Answer::Selected { index, selected } => Ok((index.0, selected)),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_response(&other)),
     }
 }
 
@@ -205,7 +210,7 @@ impl Pending {
     /// # Errors
     /// As [`resolve`](Self::resolve). [`Error::Protocol`]: the write was not a transaction.
     pub async fn transacted(self, deadline: Duration) -> Result<Transacted> {
-        self.ask_again(deadline).await.and_then(transacted)
+        self.retry(deadline).await.and_then(into_transacted)
     }
 }
 
@@ -219,13 +224,13 @@ pub(in crate::clerk) fn check_read_size(keys: usize, bytes: usize) -> Result<()>
     Ok(())
 }
 
-pub(in crate::clerk) fn values_too_long() -> Error {
+pub(in crate::clerk) fn values_too_long_error() -> Error {
     Error::TooLarge(format!("values of more than {SELECTED_BYTES_MAX} bytes together cannot be read at once"))
 }
 
-fn transacted(answer: Answer) -> Result<Transacted> {
+fn into_transacted(answer: Answer) -> Result<Transacted> {
     match answer {
         Answer::Transacted { result, .. } => result.map_err(Error::Undone),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_response(&other)),
     }
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::clerk::deadline::Countdown;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::{Clerk, random, unexpected};
+use crate::clerk::{Clerk, random_u64, unexpected_response};
 use crate::kv::{Keys, PARTS_MAX, Prefixed, Selected, Transacted, Transaction, WantedKey, WithTtl};
 use crate::wire::client::{Answer, Ask};
 use crate::wire::turn::{Cover, LENGTHS, RANGES_MAX, Ticket, TurnRequest};
@@ -26,16 +26,16 @@ pub struct Turn {
 
 impl Turn {
     /// The length of the turn after a conflict: twice the longer of the last turn and the attempt.
-    pub fn length_after(last: Duration, attempt: Duration) -> Duration {
+    pub fn length_after_conflict(last: Duration, attempt: Duration) -> Duration {
         last.max(attempt).saturating_mul(2).clamp(LENGTHS.0, LENGTHS.1)
     }
 
     /// As [`Clerk::commit`] on `clerk`, ahead of the writes that were held back.
     pub async fn commit(mut self, clerk: &Clerk, transaction: Transaction) -> Result<Transacted> {
         clerk
-            .commit_by(
+            .commit_with(
                 |machine, now, deadline, transaction| {
-                    machine.transact_in_turn(now, deadline, transaction, self.ticket.take())
+                    machine.start_transaction_in_turn(now, deadline, transaction, self.ticket.take())
                 },
                 transaction,
             )
@@ -47,8 +47,9 @@ impl Drop for Turn {
     /// Sends the request without waiting. If it is lost, the turn runs out.
     fn drop(&mut self) {
         if let Some(end) = self.ticket.map(|ticket| Ask::Turn(TurnRequest::End(ticket).into())) {
-            let clerk = self.clerk.with_own_deadline(LENGTHS.1);
-            let _unawaited = clerk.begin(|machine, now, deadline| machine.ask(now, deadline, end));
+            let clerk = self.clerk.with_internal_deadline(LENGTHS.1);
+            let _unawaited =
+                clerk.start_call(|machine, now, deadline| machine.start_request(now, deadline, end));
         }
     }
 }
@@ -57,16 +58,24 @@ impl Clerk {
     /// Waits for a turn of this length on these keys and ranges. `None`: there is none to be had, because the leader is of
     /// version 0.3.0 or earlier, or this client may not write them all.
     #[doc(hidden)]
-    pub async fn turn(&self, keys: &[Bytes], ranges: &[Keys], length: Duration) -> Result<Option<Turn>> {
+    pub async fn wait_for_turn(
+        &self,
+        keys: &[Bytes],
+        ranges: &[Keys],
+        length: Duration,
+    ) -> Result<Option<Turn>> {
         let (cover, ticket, end) =
-            (self.cover(keys, ranges), Ticket(random()), Countdown::start(self.deadline));
+            (self.turn_cover(keys, ranges), Ticket(random_u64()), Countdown::start(self.deadline));
         let (is_whole, length_ms) =
             (cover.keys.len() == keys.len(), length.min(LENGTHS.1).as_millis() as u32);
         let take = Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into());
         let mut turn = Turn { clerk: self.clone(), ticket: Some(ticket), found: None };
         loop {
-            let clerk = self.with_deadline(end.left());
-            match clerk.call(|machine, now, deadline| machine.ask(now, deadline, take.clone())).await {
+            let clerk = self.with_deadline(end.remaining());
+            match clerk
+                .run_call(|machine, now, deadline| machine.start_request(now, deadline, take.clone()))
+                .await
+            {
                 Ok(Answer::Queued) => {}
                 Ok(Answer::Selected { selected, .. }) => {
                     if let Selected::Ttls(found) = selected {
@@ -74,7 +83,7 @@ impl Clerk {
                     }
                     return Ok(Some(turn));
                 }
-                Ok(other) => return Err(unexpected(&other)),
+                Ok(other) => return Err(unexpected_response(&other)),
                 Err(Error::Unsupported(_) | Error::PermissionDenied { .. }) => {
                     turn.ticket = None;
                     return Ok(None);
@@ -84,7 +93,7 @@ impl Clerk {
         }
     }
 
-    fn cover(&self, keys: &[Bytes], ranges: &[Keys]) -> Cover {
+    fn turn_cover(&self, keys: &[Bytes], ranges: &[Keys]) -> Cover {
         let mut cover = Cover {
             keys: keys.iter().take(PARTS_MAX).cloned().map(WantedKey).collect(),
             ranges: ranges.iter().take(RANGES_MAX).cloned().collect(),

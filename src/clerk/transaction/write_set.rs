@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use bytes::Bytes;
 
 use crate::clerk::error::{Error, Result};
-use crate::kv::{Aborted, Keys, Step, Versioned, pushed_key, pushed_under, sum};
+use crate::kv::{Aborted, Keys, Step, Versioned, add_to_decimal, pushed_key, pushed_keys_range};
 
 /// The steps on ranges are committed first. That equals the caller's order, because a clear drops the earlier steps in its range.
 #[derive(Debug, Default)]
@@ -51,11 +51,11 @@ impl WriteSet {
     }
 
     /// The key of the last push step. `prefix` is as the caller gave it.
-    pub(in crate::clerk) fn last_pushed(&self, prefix: Bytes) -> PushedKey {
+    pub(in crate::clerk) fn last_pushed_key(&self, prefix: Bytes) -> PushedKey {
         PushedKey { prefix, step: self.on_ranges.len().saturating_sub(1), version: self.version.clone() }
     }
 
-    pub(in crate::clerk) fn committed(&self, version: u64) {
+    pub(in crate::clerk) fn set_commit_version(&self, version: u64) {
         self.version.get_or_init(|| version);
     }
 
@@ -73,7 +73,7 @@ impl WriteSet {
     pub(in crate::clerk) fn ranges(&self) -> impl Iterator<Item = Keys> {
         self.on_ranges.iter().filter_map(|step| match step {
             Step::Clear { keys } => Some(keys.clone()),
-            Step::Insert { prefix, .. } => Some(pushed_under(prefix)),
+            Step::Insert { prefix, .. } => Some(pushed_keys_range(prefix)),
             _ => None,
         })
     }
@@ -82,10 +82,10 @@ impl WriteSet {
     pub(in crate::clerk) fn overwrites(&self, key: &Bytes) -> bool {
         let overwrites =
             |step: &Step| matches!(step, Step::Put { .. } | Step::Delete { .. } | Step::Replace { .. });
-        self.clears(key) || self.on_keys.get(key).is_some_and(|steps| steps.iter().any(overwrites))
+        self.is_cleared(key) || self.on_keys.get(key).is_some_and(|steps| steps.iter().any(overwrites))
     }
 
-    fn clears(&self, key: &Bytes) -> bool {
+    fn is_cleared(&self, key: &Bytes) -> bool {
         self.on_ranges.iter().any(|step| matches!(step, Step::Clear { keys } if keys.contains(key)))
     }
 
@@ -93,12 +93,12 @@ impl WriteSet {
     ///
     /// # Errors
     /// [`Error::Undone`]: an addition would abort the commit.
-    pub(in crate::clerk) fn value(
+    pub(in crate::clerk) fn value_after_writes(
         &self,
         key: &Bytes,
         stored: Option<Versioned>,
     ) -> Result<Option<Versioned>> {
-        let mut found = stored.filter(|_| !self.clears(key));
+        let mut found = stored.filter(|_| !self.is_cleared(key));
         for (position, step) in self.on_keys.get(key).into_iter().flatten().enumerate() {
             let old = found.as_ref().map(|found| &found.value[..]);
             let new = match step {
@@ -106,8 +106,8 @@ impl WriteSet {
                 Step::Append { value, .. } => Some([old.unwrap_or_default(), value].concat().into()),
                 Step::Add { by, .. } => {
                     let aborted =
-                        |why| Error::Undone(Aborted { step: self.steps_before(key) + position, why });
-                    Some(sum(old, *by).map_err(aborted)?.to_string().into())
+                        |why| Error::Undone(Aborted { step: self.count_steps_before(key) + position, why });
+                    Some(add_to_decimal(old, *by).map_err(aborted)?.to_string().into())
                 }
                 Step::Delete { .. } => None,
                 Step::Touch { .. } | Step::Insert { .. } | Step::Clear { .. } => continue,
@@ -117,7 +117,7 @@ impl WriteSet {
         Ok(found)
     }
 
-    fn steps_before(&self, key: &Bytes) -> usize {
+    fn count_steps_before(&self, key: &Bytes) -> usize {
         self.on_ranges.len()
             + self.on_keys.range::<Bytes, _>(..key).map(|(_, steps)| steps.len()).sum::<usize>()
     }

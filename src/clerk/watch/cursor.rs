@@ -119,17 +119,17 @@ pub struct Cursor {
 
 impl Cursor {
     /// The next request.
-    pub fn question(&self, wait_ms: u32) -> WatchRequest {
+    pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
         WatchRequest { keys: self.keys.clone(), after: self.after, through: LoadedThrough::All, wait_ms }
     }
 
     /// Continues after the index `until` of another cluster's log, and returns the gap.
-    pub fn restart(&mut self, until: u64) -> Event {
+    pub fn restart_in_new_cluster(&mut self, until: u64) -> Event {
         Event::Gap { after: std::mem::replace(&mut self.after, until), until }
     }
 
     /// Advances the cursor by a response, and returns its events.
-    pub fn take(&mut self, response: WatchResponse) -> Vec<Event> {
+    pub fn apply_response(&mut self, response: WatchResponse) -> Vec<Event> {
         let mut events = Vec::new();
         if response.after != self.after {
             events.push(Event::Gap { after: self.after, until: response.after });
@@ -207,12 +207,12 @@ impl MirrorState {
     }
 
     /// How often the map has changed faster than the copy was loaded.
-    pub fn setbacks(&self) -> u32 {
+    pub fn load_restarts(&self) -> u32 {
         self.load_restarts
     }
 
     /// The next request.
-    pub fn question(&self, wait_ms: u32) -> WatchRequest {
+    pub fn next_request(&self, wait_ms: u32) -> WatchRequest {
         let keys = self.keys.clone();
         match &self.loading {
             Some((view, through)) => {
@@ -223,8 +223,8 @@ impl MirrorState {
     }
 
     /// Applies a response, unless another response to the same request came first.
-    pub fn take(&mut self, request: &WatchRequest, response: WatchResponse) {
-        if *request != self.question(request.wait_ms) {
+    pub fn apply_response(&mut self, request: &WatchRequest, response: WatchResponse) {
+        if *request != self.next_request(request.wait_ms) {
             return;
         }
         if request.through != LoadedThrough::Nothing && response.after != request.after {
@@ -232,18 +232,18 @@ impl MirrorState {
             self.load_restarts += u32::from(self.is_loading());
             self.loading = Some((View::default(), LoadedThrough::Nothing));
         } else if let Some((view, through)) = self.loading.take() {
-            self.load(view, through, response);
+            self.apply_loaded_page(view, through, response);
         } else {
             self.shown.index = response.index;
             for changed in response.changes {
                 self.merged |= *self.first_undelivered.get_or_insert(changed.index) != changed.index;
                 let change = self.shown.apply(changed);
-                self.note(change);
+                self.record_undelivered(change);
             }
         }
     }
 
-    fn load(&mut self, mut view: View, mut through: LoadedThrough, response: WatchResponse) {
+    fn apply_loaded_page(&mut self, mut view: View, mut through: LoadedThrough, response: WatchResponse) {
         view.index = response.index;
         response.changes.into_iter().for_each(|changed| _ = view.apply(changed));
         if let Some(page) = response.page {
@@ -254,12 +254,12 @@ impl MirrorState {
             }
         }
         match through {
-            LoadedThrough::All => self.show(view),
+            LoadedThrough::All => self.publish_view(view),
             LoadedThrough::Nothing | LoadedThrough::Key(_) => self.loading = Some((view, through)),
         }
     }
 
-    fn show(&mut self, new: View) {
+    fn publish_view(&mut self, new: View) {
         let old = std::mem::replace(&mut self.shown, new.clone());
         self.load_restarts = 0;
         // The initial load is not reported as an update.
@@ -269,12 +269,12 @@ impl MirrorState {
         let came = new.pairs.keys().filter(|key| old.get(key).is_none());
         for key in old.pairs.keys().chain(came).filter(|key| old.get(key) != new.get(key)) {
             let (before, now) = (old.get(key).cloned(), new.get(key).cloned());
-            self.note(Change { key: key.clone(), before, now, expired: false });
+            self.record_undelivered(Change { key: key.clone(), before, now, expired: false });
         }
         self.merged = true;
     }
 
-    fn note(&mut self, mut change: Change) {
+    fn record_undelivered(&mut self, mut change: Change) {
         if let Some(earlier) = self.undelivered.remove(&change.key) {
             change.before = earlier.before;
         }
@@ -284,7 +284,7 @@ impl MirrorState {
     }
 
     /// The changes since the previous call, if there are any.
-    pub fn update(&mut self) -> Option<Update> {
+    pub fn take_update(&mut self) -> Option<Update> {
         if !std::mem::take(&mut self.has_viewed_undelivered) && self.undelivered.is_empty() {
             return None;
         }

@@ -48,7 +48,7 @@ impl<T> TaskFeed<T> {
                 None => match ready!(self.source.0.poll_recv(context)) {
                     Some(next) => delivered = next.map(Some),
                     None if self.clerk.check_usable().is_ok() => break,
-                    None => delivered = Err(self.clerk.why_gone()),
+                    None => delivered = Err(self.clerk.shutdown_error()),
                 },
             }
         }
@@ -56,7 +56,7 @@ impl<T> TaskFeed<T> {
     }
 
     /// The error for a call after the end.
-    pub(super) fn why_ended(&self) -> Error {
+    pub(super) fn error_after_end(&self) -> Error {
         self.clerk.check_usable().err().unwrap_or(Error::Stopped)
     }
 }

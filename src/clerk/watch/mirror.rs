@@ -49,48 +49,48 @@ impl SharedMirror {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn replica<T>(&self, look: impl FnOnce(&mut MirrorState) -> T) -> T {
+    fn with_state<T>(&self, look: impl FnOnce(&mut MirrorState) -> T) -> T {
         look(&mut self.lock().replica)
     }
 
     /// The next request, and a handle that is bound to the cluster it is meant for.
-    fn question(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
+    fn next_request(&self, clerk: &Clerk, wait_ms: u32) -> (WatchRequest, Clerk) {
         let (changes, mut copy) = (clerk.cluster_changes(), self.lock());
         if changes > copy.request_cluster {
             copy.request_cluster = changes;
             copy.replica.reload();
         }
-        (copy.replica.question(wait_ms), clerk.bound_to(copy.request_cluster))
+        (copy.replica.next_request(wait_ms), clerk.bound_to_cluster(copy.request_cluster))
     }
 
-    fn take(&self, bound: &Clerk, request: &WatchRequest, response: WatchResponse) {
+    fn apply_response(&self, bound: &Clerk, request: &WatchRequest, response: WatchResponse) {
         let (changes, mut copy) = (bound.cluster_changes(), self.lock());
         if changes != copy.request_cluster {
             return;
         }
         let confirmed = if response.may_be_cut_short() { copy.confirmed } else { clock::now() };
-        copy.replica.take(request, response);
+        copy.replica.apply_response(request, response);
         if !copy.replica.is_loading() {
             (copy.confirmed, copy.view_cluster) = (confirmed, changes);
         }
     }
 
     /// Polls once, without waiting for changes.
-    async fn step(&self, clerk: &Clerk) -> Result<()> {
-        let (request, bound) = self.question(clerk, 0);
-        match bound.ask_follow(request.clone()).await {
-            Err(error) if clerk.outlives(&error) => {}
-            response => self.take(&bound, &request, response?),
+    async fn poll_once(&self, clerk: &Clerk) -> Result<()> {
+        let (request, bound) = self.next_request(clerk, 0);
+        match bound.request_changes(request.clone()).await {
+            Err(error) if clerk.survives_cluster_change(&error) => {}
+            response => self.apply_response(&bound, &request, response?),
         }
         Ok(())
     }
 
-    async fn keep_up(self: Arc<Self>, clerk: Clerk, updates: mpsc::Sender<Result<()>>) {
+    async fn poll_until_error(self: Arc<Self>, clerk: Clerk, updates: mpsc::Sender<Result<()>>) {
         loop {
-            let (request, bound) = self.question(&clerk, LONG_POLL_WAIT_MS);
-            match bound.keep_asking(&request).await {
-                Ok(response) => self.take(&bound, &request, response),
-                Err(error) if clerk.outlives(&error) => {}
+            let (request, bound) = self.next_request(&clerk, LONG_POLL_WAIT_MS);
+            match bound.request_changes_with_retry(&request).await {
+                Ok(response) => self.apply_response(&bound, &request, response),
+                Err(error) if clerk.survives_cluster_change(&error) => {}
                 Err(error) => return drop(updates.send(Err(error)).await),
             }
             let _told_already = updates.try_send(Ok(()));
@@ -120,14 +120,14 @@ impl Clerk {
         let copy =
             MirrorCopy { replica, confirmed: clock::now(), request_cluster: changes, view_cluster: changes };
         let state = Arc::new(SharedMirror(Mutex::new(copy)));
-        while state.replica(|replica| replica.is_loading()) {
-            if state.replica(|replica| replica.setbacks()) >= LOAD_RESTARTS_MAX {
+        while state.with_state(|replica| replica.is_loading()) {
+            if state.with_state(|replica| replica.load_restarts()) >= LOAD_RESTARTS_MAX {
                 return Err(Error::Busy("the map changes faster than these keys are loaded: mirror fewer"));
             }
-            state.step(self).await?;
+            state.poll_once(self).await?;
         }
         let (sender, updates) = mpsc::channel(1);
-        let task = tokio::spawn(state.clone().keep_up(self.clone(), sender));
+        let task = tokio::spawn(state.clone().poll_until_error(self.clone(), sender));
         Ok(Mirror {
             clerk: self.with_reads(Reads::Newest),
             state,
@@ -143,7 +143,7 @@ impl Mirror {
         if self.clerk.is_forked() {
             return View::default();
         }
-        self.state.replica(MirrorState::take_view)
+        self.state.with_state(MirrorState::take_view)
     }
 
     /// Waits for changes since the previous call, or since the initial copy. Cancel-safe: dropping the future loses nothing.
@@ -152,7 +152,7 @@ impl Mirror {
     /// As [`Watch::next`](crate::Watch::next).
     pub async fn changed(&mut self) -> Result<Update> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
-        next.await.unwrap_or_else(|| Err(self.updates.why_ended()))
+        next.await.unwrap_or_else(|| Err(self.updates.error_after_end()))
     }
 
     /// Waits until the view includes everything up to `index`, such as the version of the caller's own write.
@@ -167,7 +167,7 @@ impl Mirror {
         };
         let catch_up = async {
             while is_behind() {
-                self.state.step(&self.clerk).await?;
+                self.state.poll_once(&self.clerk).await?;
                 if is_behind() {
                     tokio::time::sleep(POLL_INTERVAL).await;
                 }
@@ -193,6 +193,6 @@ impl Stream for Mirror {
 
     fn poll_next(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
         let Self { state, updates, .. } = self.get_mut();
-        updates.poll_next(context, |_| state.replica(MirrorState::update))
+        updates.poll_next(context, |_| state.with_state(MirrorState::take_update))
     }
 }

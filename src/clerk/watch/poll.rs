@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::cursor::Cursor;
 use crate::clerk::error::{Error, Result};
-use crate::clerk::{Clerk, Reads, clock, unexpected};
+use crate::clerk::{Clerk, Reads, clock, unexpected_response};
 use crate::kv::{WatchRequest, WatchResponse};
 use crate::wire::client::{Answer, Query};
 
@@ -21,15 +21,15 @@ pub(in crate::clerk) const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const CHANGED_BY_ENTRY_MAX: usize = 4_096;
 
 impl Clerk {
-    pub(in crate::clerk) async fn ask_follow(&self, watch: WatchRequest) -> Result<WatchResponse> {
-        let response = self.followed(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
+    pub(in crate::clerk) async fn request_changes(&self, watch: WatchRequest) -> Result<WatchResponse> {
+        let response = self.run_watch_query(Query::WatchRequest(Box::new(watch.clone())), self.reads).await?;
         // A member reports such a gap for an entry whose changes do not fit into one response.
         let may_be_long =
             response.after > watch.after && response.after == response.index && response.page.is_none();
         if !may_be_long {
             return Ok(response);
         }
-        match self.entry_in_parts(&watch).await {
+        match self.fetch_entry_in_parts(&watch).await {
             Ok(entry) => Ok(entry.unwrap_or(response)),
             Err(Error::Unsupported(_)) => Ok(response),
             Err(error) => Err(error),
@@ -37,12 +37,13 @@ impl Clerk {
     }
 
     /// Fetches, in parts, the changes of the next entry that has any. `None`: the member no longer has them.
-    async fn entry_in_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
-        let mut whole = WatchResponse::nothing(watch.after..watch.after);
+    async fn fetch_entry_in_parts(&self, watch: &WatchRequest) -> Result<Option<WatchResponse>> {
+        let mut whole = WatchResponse::without_changes(watch.after..watch.after);
         loop {
             let skip = u32::try_from(whole.changes.len()).unwrap_or(u32::MAX);
-            let part =
-                self.followed(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own).await?;
+            let part = self
+                .run_watch_query(Query::Entry { watch: Box::new(watch.clone()), skip }, Reads::Own)
+                .await?;
             let Some(entry) = part.changes.first().map(|changed| changed.index) else { return Ok(None) };
             if part.after != watch.after || whole.changes.len() > CHANGED_BY_ENTRY_MAX {
                 return Ok(None);
@@ -54,23 +55,29 @@ impl Clerk {
         }
     }
 
-    async fn followed(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
-        match self.read(query, reads).await? {
+    async fn run_watch_query(&self, query: Query, reads: Reads) -> Result<WatchResponse> {
+        match self.run_query(query, reads).await? {
             Answer::WatchResponse(response) => Ok(*response),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_response(&other)),
         }
     }
 
     /// Retries until there is a response or a permanent error. A long outage is logged once.
-    pub(in crate::clerk) async fn keep_asking(&self, watch: &WatchRequest) -> Result<WatchResponse> {
-        let long_polling = self.with_own_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
+    pub(in crate::clerk) async fn request_changes_with_retry(
+        &self,
+        watch: &WatchRequest,
+    ) -> Result<WatchResponse> {
+        let long_polling =
+            self.with_internal_deadline(Duration::from_millis(watch.wait_ms.into()) + POLL_TIMEOUT);
         let mut warn_at = Some(clock::now() + POLL_TIMEOUT);
         loop {
-            match long_polling.ask_follow(watch.clone()).await {
-                Err(error) if !self.is_final(&error) => match warn_at.take_if(|at| *at <= clock::now()) {
-                    Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
-                    None => tracing::debug!(%error, "cannot poll for changes"),
-                },
+            match long_polling.request_changes(watch.clone()).await {
+                Err(error) if !self.is_permanent_error(&error) => {
+                    match warn_at.take_if(|at| *at <= clock::now()) {
+                        Some(_) => tracing::warn!(%error, "a watch gets no response, and keeps trying"),
+                        None => tracing::debug!(%error, "cannot poll for changes"),
+                    }
+                }
                 ended => return ended,
             }
             tokio::time::sleep(RETRY_PAUSE).await;
@@ -78,11 +85,11 @@ impl Clerk {
     }
 
     /// A handle for the cluster that the client has changed to, and that cluster's commit index.
-    pub(super) async fn new_cluster(&self) -> Result<(Self, u64)> {
+    pub(super) async fn bind_to_new_cluster(&self) -> Result<(Self, u64)> {
         loop {
             let bound = self.with_one_cluster().with_deadline(POLL_TIMEOUT);
-            match bound.index(Reads::Newest).await {
-                Err(error) if self.outlives(&error) || !self.is_final(&error) => {
+            match bound.applied_index_for(Reads::Newest).await {
+                Err(error) if self.survives_cluster_change(&error) || !self.is_permanent_error(&error) => {
                     tokio::time::sleep(RETRY_PAUSE).await
                 }
                 index => return index.map(|index| (bound, index)),
@@ -91,8 +98,11 @@ impl Clerk {
     }
 
     /// Returns when one of these keys may have changed.
-    pub(in crate::clerk) async fn changes_after(&self, mut cursor: Cursor) -> Result<()> {
-        while cursor.take(self.keep_asking(&cursor.question(LONG_POLL_WAIT_MS)).await?).is_empty() {}
+    pub(in crate::clerk) async fn wait_for_key_change(&self, mut cursor: Cursor) -> Result<()> {
+        while cursor
+            .apply_response(self.request_changes_with_retry(&cursor.next_request(LONG_POLL_WAIT_MS)).await?)
+            .is_empty()
+        {}
         Ok(())
     }
 }

@@ -51,9 +51,9 @@ impl Clerk {
     /// As [`get`](Self::get). [`Error::Unsupported`]: the member that was asked is too old.
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
         let mut bound = self.with_one_cluster();
-        let now = bound.index(self.reads).await?;
+        let now = bound.applied_index_for(self.reads).await?;
         let mut cursor = Cursor { keys, after: after.unwrap_or(now) };
-        let events = cursor.take(bound.ask_follow(cursor.question(0)).await?).into_iter();
+        let events = cursor.apply_response(bound.request_changes(cursor.next_request(0)).await?).into_iter();
         let (sender, deliveries) = mpsc::channel(BUFFERED_RESPONSES);
         let (reached, hurry) = (cursor.after, Arc::new(Notify::new()));
         let (clerk, hurried) = (self.clone(), hurry.clone());
@@ -61,11 +61,13 @@ impl Clerk {
             loop {
                 let (response, is_awaited) = bound.poll_changes(&cursor, &hurried).await;
                 let events = match response {
-                    Err(error) if clerk.outlives(&error) => clerk.new_cluster().await.map(|(new, index)| {
-                        bound = new;
-                        vec![cursor.restart(index)]
-                    }),
-                    response => response.map(|response| cursor.take(response)),
+                    Err(error) if clerk.survives_cluster_change(&error) => {
+                        clerk.bind_to_new_cluster().await.map(|(new, index)| {
+                            bound = new;
+                            vec![cursor.restart_in_new_cluster(index)]
+                        })
+                    }
+                    response => response.map(|response| cursor.apply_response(response)),
                 };
                 let (is_last, is_empty) = (events.is_err(), events.as_ref().is_ok_and(Vec::is_empty));
                 let delivery = events.map(|events| (events, cursor.after));
@@ -79,15 +81,19 @@ impl Clerk {
 
     /// One long poll, which `hurry` cuts short. Also returns whether it did.
     async fn poll_changes(&self, cursor: &Cursor, hurry: &Notify) -> (Result<WatchResponse>, bool) {
-        let (long_request, immediate_request) = (cursor.question(LONG_POLL_WAIT_MS), cursor.question(0));
-        let mut long_poll = pin!(self.keep_asking(&long_request));
+        let (long_request, immediate_request) =
+            (cursor.next_request(LONG_POLL_WAIT_MS), cursor.next_request(0));
+        let mut long_poll = pin!(self.request_changes_with_retry(&long_request));
         tokio::select! {
             response = &mut long_poll => return (response, false),
             () = hurry.notified() => {}
         }
         // A waiting request outlasts the member's history of other keys. So only the long poll can prove a gap.
         let at_once = async {
-            self.ask_follow(immediate_request).await.ok().filter(|response| response.after == cursor.after)
+            self.request_changes(immediate_request)
+                .await
+                .ok()
+                .filter(|response| response.after == cursor.after)
         };
         tokio::select! {
             response = long_poll => (response, true),
@@ -104,7 +110,7 @@ impl Watch {
     /// refuse its certificate ([`Error::NotConnected`]). An outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
-        next.await.unwrap_or_else(|| Err(self.deliveries.why_ended()))
+        next.await.unwrap_or_else(|| Err(self.deliveries.error_after_end()))
     }
 
     /// As [`next`](Self::next), but returns `None` once all changes up to the log index `index` were delivered. Later changes
@@ -129,7 +135,8 @@ impl Watch {
             self.hurry.notify_one();
             let delivery =
                 std::future::poll_fn(|context| self.deliveries.poll_next(context, |delivered| delivered));
-            let (events, reached) = delivery.await.unwrap_or_else(|| Err(self.deliveries.why_ended()))?;
+            let (events, reached) =
+                delivery.await.unwrap_or_else(|| Err(self.deliveries.error_after_end()))?;
             (self.events, self.reached) = (events.into_iter(), reached);
         }
     }

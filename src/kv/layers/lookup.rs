@@ -38,7 +38,7 @@ impl<'a> FoundPair<'a> {
         }
     }
 
-    pub(in crate::kv) fn versioned(&self) -> ReadResult<Versioned> {
+    pub(in crate::kv) fn read_versioned(&self) -> ReadResult<Versioned> {
         let value = match self {
             Self::InTree(page, pair) => page.value(*pair),
             Self::InTable(table, found, access) => table.value(found, *access)?,
@@ -76,7 +76,7 @@ impl Layers {
 
     /// The tree has stored `pair`, in place of a value of its own with the length `replaced`. Returns the length of the value
     /// that the map had.
-    pub(in crate::kv) fn stored(
+    pub(in crate::kv) fn on_pair_stored(
         &mut self,
         pair: StoredPair<'_>,
         replaced: Option<usize>,
@@ -101,7 +101,7 @@ impl Layers {
     ///
     /// There is a tombstone even if no older layer has the key: another member's table may, and that member may catch up from this
     /// one's changes.
-    pub(in crate::kv) fn removed(&mut self, key: &[u8], in_tree: Option<usize>) {
+    pub(in crate::kv) fn on_pair_removed(&mut self, key: &[u8], in_tree: Option<usize>) {
         match in_tree {
             Some(length) => self.tree_bytes -= record_bytes(key, length),
             None => self.lookups += 1,

@@ -6,7 +6,7 @@
 //!
 //! The layers are no replicated state: members with different layers have the same pairs, outcomes and digest. A read of a table
 //! may fail, and **an error is never an absence**. With [`Access::Cached`], which a map has unless it was made
-//! [`blocking`](StateMachine::blocking), no read touches a file.
+//! [`blocking_clone`](StateMachine::blocking_clone), no read touches a file.
 
 mod lookup;
 mod scan;
@@ -70,7 +70,7 @@ impl OlderLayers {
 
 impl Layers {
     /// An empty tree above these tables, which end at `index`.
-    pub(super) fn above(tables: Vec<Table>, index: u64) -> Self {
+    pub(super) fn above_tables(tables: Vec<Table>, index: u64) -> Self {
         Self::new(OlderLayers::new(None, tables), index)
     }
 
@@ -112,7 +112,7 @@ impl FrozenTree {
 
 impl PairStore {
     /// These pairs, for a thread that may wait for the disk.
-    pub(super) fn blocking(&self) -> Self {
+    pub(super) fn blocking_clone(&self) -> Self {
         let layers = self.layers.clone().map(|layers| Layers { access: Access::Blocking, ..layers });
         Self { tree: self.tree.clone(), layers, ttls: self.ttls.clone(), ..*self }
     }
@@ -152,12 +152,12 @@ impl StateMachine {
 
     /// A clone whose reads wait for the disk, where others end with [`TableError::NotCached`].
     #[must_use]
-    pub fn blocking(&self) -> Self {
-        Self { pairs: self.pairs.blocking(), sessions: self.sessions.clone(), ..*self }
+    pub fn blocking_clone(&self) -> Self {
+        Self { pairs: self.pairs.blocking_clone(), sessions: self.sessions.clone(), ..*self }
     }
 
     /// Brings into the block cache what a write of `key` will read. Only a hint: the write finds any error again.
-    pub fn read_ahead(&self, key: &[u8]) {
+    pub fn warm_block_cache(&self, key: &[u8]) {
         let _found_again = self.pairs.find(key);
     }
 
@@ -204,12 +204,12 @@ impl StateMachine {
     }
 
     /// Whether `older` has the tables that this map lacks.
-    pub fn can_stack_on(&self, older: &Self) -> bool {
+    pub fn can_stack_on_tables_of(&self, older: &Self) -> bool {
         self.lacks_tables_through() <= older.tables().last().map_or(0, |newest| newest.name().through)
     }
 
     /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on).
-    pub fn stack_on(&mut self, older: &Self) {
+    pub fn stack_on_tables_of(&mut self, older: &Self) {
         let is_lacking = |table: &&Table| table.name().after < self.lacks_tables_through();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();
         let layers = OlderLayers::new(None, tables);

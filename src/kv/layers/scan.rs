@@ -75,10 +75,11 @@ impl<'a> MergedScan<'a> {
                 Direction::Descending => Box::new(pairs.descending(end)),
             };
             scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Tree(pairs.next(), pairs) }));
-            scan.tombstones.extend(tombstones.page(start).map(|_| (age, LayerTombstones::Tree(tombstones))));
+            scan.tombstones
+                .extend(tombstones.page_for(start).map(|_| (age, LayerTombstones::Tree(tombstones))));
         }
         for (age, table) in (2..).zip(layers.older.tables.iter().rev()) {
-            if let Some(mut cursor) = scan.cursor(table, Part::Pairs) {
+            if let Some(mut cursor) = scan.cursor_if_overlapping(table, Part::Pairs) {
                 match (direction, end) {
                     (Direction::Ascending, _) => cursor.seek(start)?,
                     (Direction::Descending, Some(end)) => seek_past(&mut cursor, end)?,
@@ -86,23 +87,23 @@ impl<'a> MergedScan<'a> {
                 }
                 scan.sources.push(Box::new(LayerCursor { age, pairs: LayerPairs::Table(cursor, None) }));
             }
-            let tombstones = scan.cursor(table, Part::Tombstones);
+            let tombstones = scan.cursor_if_overlapping(table, Part::Tombstones);
             scan.tombstones.extend(tombstones.map(|cursor| (age, LayerTombstones::Table(cursor.into()))));
         }
         scan.sources.retain(|source| source.key().is_some());
-        scan.sources.sort_by(|one, other| one.order(other, direction));
+        scan.sources.sort_by(|one, other| one.merge_order(other, direction));
         scan.skip_removed().map(|()| scan)
     }
 
     /// A cursor, if the part may have keys in the range.
-    fn cursor(&self, table: &Table, part: Part) -> Option<Cursor> {
+    fn cursor_if_overlapping(&self, table: &Table, part: Part) -> Option<Cursor> {
         let (first, last) = table.key_range(part)?;
         let overlaps = **last >= *self.start && self.end.is_none_or(|end| **first < *end);
         overlaps.then(|| Cursor::new(table.clone(), part, self.direction, self.layers.access))
     }
 
     /// The current key and its version; `None` at the end.
-    pub(in crate::kv) fn key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
+    pub(in crate::kv) fn current_key(&mut self) -> ReadResult<Option<(&[u8], u64)>> {
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
             Some(LayerPairs::Tree(next, _)) => next.map(|(_, pair)| (pair.key, pair.version)),
@@ -114,7 +115,7 @@ impl<'a> MergedScan<'a> {
     }
 
     /// The current pair; `None` at the end.
-    pub(in crate::kv) fn pair(&mut self) -> ReadResult<Option<Pair>> {
+    pub(in crate::kv) fn current_pair(&mut self) -> ReadResult<Option<Pair>> {
         self.skipped -= 2;
         Ok(match self.sources.first_mut().map(|source| &mut source.pairs) {
             None => None,
@@ -140,8 +141,8 @@ impl<'a> MergedScan<'a> {
     }
 
     /// Moves to the next pair.
-    pub(in crate::kv) fn step(&mut self) -> ReadResult<()> {
-        self.pass_key(None)?;
+    pub(in crate::kv) fn advance(&mut self) -> ReadResult<()> {
+        self.skip_current_key(None)?;
         self.skip_removed()
     }
 
@@ -156,7 +157,8 @@ impl<'a> MergedScan<'a> {
                 break;
             }
             let mut newer = self.tombstones.iter_mut().take_while(|(age, _)| *age < first.age);
-            let Some(index) = newer.find_map(|(_, it)| it.removal_of(key).transpose()).transpose()? else {
+            let Some(index) = newer.find_map(|(_, it)| it.removal_index_of(key).transpose()).transpose()?
+            else {
                 break;
             };
             self.removed = self.removed.saturating_add(1);
@@ -164,20 +166,20 @@ impl<'a> MergedScan<'a> {
                 return Err(TableError::NotCached);
             }
             // The entry at the current index may be a trial, or applied in part.
-            self.pass_key(Some(index).filter(|index| *index < self.layers.index))?;
+            self.skip_current_key(Some(index).filter(|index| *index < self.layers.index))?;
         }
         Ok(())
     }
 
     /// Moves every layer that has the current key beyond it. `removal` is the index of the entry that has removed the key.
-    fn pass_key(&mut self, removal: Option<u64>) -> ReadResult<()> {
+    fn skip_current_key(&mut self, removal: Option<u64>) -> ReadResult<()> {
         while matches!(&self.sources[..], [first, second, ..] if first.key() == second.key()) {
-            self.pass(1, removal)?;
+            self.advance_layer(1, removal)?;
         }
-        self.pass(0, removal)
+        self.advance_layer(0, removal)
     }
 
-    fn pass(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
+    fn advance_layer(&mut self, at: usize, removal: Option<u64>) -> ReadResult<()> {
         self.skipped += 1;
         let Some((source, later)) = self.sources.get_mut(at..).and_then(<[_]>::split_first_mut) else {
             return Ok(());
@@ -192,13 +194,14 @@ impl<'a> MergedScan<'a> {
                 let from = || Bytes::copy_from_slice(cursor.key().unwrap_or_default());
                 let run = run.get_or_insert_with(|| RemovedRun { from: from(), passed: 0, index });
                 run.index = run.index.max(index);
-                run.pass(cursor, self.direction, self.layers.index)?;
+                run.skip_removed_pair(cursor, self.direction, self.layers.index)?;
             }
         }
         if source.key().is_none() {
             self.sources.remove(at);
         } else {
-            let passed = later.iter().take_while(|other| other.order(source, self.direction).is_lt()).count();
+            let passed =
+                later.iter().take_while(|other| other.merge_order(source, self.direction).is_lt()).count();
             self.sources[at..=at + passed].rotate_left(1);
         }
         Ok(())
@@ -207,7 +210,7 @@ impl<'a> MergedScan<'a> {
 
 impl RemovedRun {
     /// Moves `cursor` beyond its removed pair, or beyond a noted range around it. `now` is the index of the state that is read.
-    fn pass(&mut self, cursor: &mut Cursor, direction: Direction, now: u64) -> ReadResult<()> {
+    fn skip_removed_pair(&mut self, cursor: &mut Cursor, direction: Direction, now: u64) -> ReadResult<()> {
         let (table, key) = (cursor.table(), cursor.key().unwrap_or_default());
         let noted = self
             .passed
@@ -247,7 +250,7 @@ impl LayerCursor<'_> {
         }
     }
 
-    fn order(&self, other: &Self, direction: Direction) -> std::cmp::Ordering {
+    fn merge_order(&self, other: &Self, direction: Direction) -> std::cmp::Ordering {
         let (key, other_key) = (self.key().unwrap_or_default(), other.key().unwrap_or_default());
         direction.order(key, other_key).then(self.age.cmp(&other.age))
     }
@@ -255,7 +258,7 @@ impl LayerCursor<'_> {
 
 impl LayerTombstones<'_> {
     /// The index at which this layer has removed `key`. Keys are asked for in the scan's order.
-    fn removal_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
+    fn removal_index_of(&mut self, key: &[u8]) -> ReadResult<Option<u64>> {
         match self {
             Self::Tree(tree) => Ok(tree.get(key).map(|(_, tombstone)| tombstone.version)),
             Self::Table(cursor) => {

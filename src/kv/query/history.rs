@@ -54,22 +54,22 @@ impl History {
     }
 
     /// Resets the history after the map was loaded from a snapshot at `index`: earlier changes are unknown.
-    pub fn begin_at(&mut self, index: u64) {
+    pub fn reset_at(&mut self, index: u64) {
         *self = Self { since: index, ..Self::new(self.bytes_max) };
     }
 
     /// Sets the memory limit, effective from the next change.
-    pub fn allow(&mut self, bytes_max: usize) {
+    pub fn set_bytes_max(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max;
     }
 
     /// The history holds every change after this index.
-    pub fn since(&self) -> u64 {
+    pub fn complete_after(&self) -> u64 {
         self.since
     }
 
     /// Records what the entry at `index` did to `key`. Indexes never decrease.
-    pub fn note(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
+    pub fn record_change(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
         let (kind, value) = match effect {
             Effect::Stored(value) => (0, value),
             Effect::Removed => (1, &[][..]),
@@ -77,7 +77,7 @@ impl History {
         };
         let length = HEAD_BYTES + key.len() + value.len();
         if length > self.bytes_max {
-            return self.begin_at(index);
+            return self.reset_at(index);
         }
         if self.blocks.back().is_none_or(|block| block.records.len() + length > block.records.capacity()) {
             self.add_block(BLOCK_BYTES.min(self.bytes_max / 4).max(length));
@@ -109,7 +109,7 @@ impl History {
     }
 
     /// The retained changes after `index`, in order, each with its log index.
-    pub(crate) fn after(&self, index: u64) -> impl Iterator<Item = (u64, &[u8], Effect<'_>)> {
+    pub(crate) fn changes_after(&self, index: u64) -> impl Iterator<Item = (u64, &[u8], Effect<'_>)> {
         let first = self.blocks.partition_point(|block| block.last <= index);
         self.blocks.range(first..).flat_map(Block::changes).skip_while(move |(at, ..)| *at <= index)
     }
@@ -142,8 +142,12 @@ mod tests {
     fn a_recycled_block_of_the_change_history_holds_only_new_changes() {
         let mut history = History::new(1_000);
         for index in 1..500 {
-            history.note(index, b"key", Effect::Stored(&vec![7; if index % 50 == 0 { 400 } else { 30 }]));
-            assert!(history.after(0).map(|(at, ..)| at).eq(history.since() + 1..=index));
+            history.record_change(
+                index,
+                b"key",
+                Effect::Stored(&vec![7; if index % 50 == 0 { 400 } else { 30 }]),
+            );
+            assert!(history.changes_after(0).map(|(at, ..)| at).eq(history.complete_after() + 1..=index));
             assert!(history.blocks.iter().map(|block| block.records.capacity()).sum::<usize>() <= 1_000);
         }
     }

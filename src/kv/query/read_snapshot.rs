@@ -136,16 +136,16 @@ impl HeldStates {
 
     /// Only the state of `id`, for a thread that may wait for the disk.
     #[must_use]
-    pub fn blocking(&self, id: Option<ReadSnapshotId>) -> Self {
+    pub fn blocking_clone_of(&self, id: Option<ReadSnapshotId>) -> Self {
         let held = id.and_then(|id| self.0.get_key_value(&id));
         Self(
-            held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.blocking()), *until)))
+            held.map(|(id, (pairs, until))| (*id, (Arc::new(pairs.blocking_clone()), *until)))
                 .into_iter()
                 .collect(),
         )
     }
 
-    fn has_any_within(&self, indexes: &RangeInclusive<u64>) -> bool {
+    fn has_state_in_range(&self, indexes: &RangeInclusive<u64>) -> bool {
         let first = self.0.get_next(&ReadSnapshotId { index: Index(*indexes.start()), token: 0 });
         first.is_some_and(|(id, _)| indexes.contains(&id.index.0))
     }
@@ -161,7 +161,7 @@ impl SnapshotRequest {
     }
 
     /// The keys that it lists, and the range that it scans.
-    pub fn reads(&self) -> (&[WantedKey], Option<&Scan>) {
+    pub fn keys_and_scan(&self) -> (&[WantedKey], Option<&Scan>) {
         match self {
             Self::Open { .. } | Self::Close(_) => (&[], None),
             Self::Read(_, SnapshotRead::Keys(keys)) => (keys, None),
@@ -174,13 +174,13 @@ impl SnapshotRequest {
 
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        let (keys, scan) = self.reads();
+        let (keys, scan) = self.keys_and_scan();
         keys.iter().map(|key| key.0.len()).chain(scan.map(Scan::longest_key)).max().unwrap_or_default()
     }
 
     /// The approximate memory use in bytes.
-    pub fn memory(&self) -> usize {
-        let (keys, scan) = self.reads();
+    pub fn memory_bytes(&self) -> usize {
+        let (keys, scan) = self.keys_and_scan();
         keys.iter()
             .map(|key| size_of_val(key) + key.0.len())
             .chain(scan.map(|scan| 3 * scan.longest_key()))
@@ -217,7 +217,7 @@ impl ReadSnapshots {
 
     /// An upper bound of the memory that they keep alive beside `map`, in bytes.
     pub fn bytes(&self, map: &StateMachine) -> u64 {
-        self.replaced_bytes(map) + self.written_bytes()
+        self.replaced_bytes(map) + self.flushed_tree_bytes()
     }
 
     fn replaced_bytes(&self, map: &StateMachine) -> u64 {
@@ -227,15 +227,15 @@ impl ReadSnapshots {
         })
     }
 
-    fn written_bytes(&self) -> u64 {
-        let held = self.written_trees.iter().filter(|(indexes, _)| self.held.has_any_within(indexes));
+    fn flushed_tree_bytes(&self) -> u64 {
+        let held = self.written_trees.iter().filter(|(indexes, _)| self.held.has_state_in_range(indexes));
         held.map(|(_, bytes)| bytes).sum()
     }
 
     /// A table has replaced `frozen` in `map`. From now on read snapshots may keep `bytes_max` of such trees beyond their limit.
-    pub fn tree_was_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
+    pub fn on_frozen_tree_written(&mut self, frozen: &FrozenTree, map: &StateMachine, bytes_max: u64) {
         self.written_trees.push((frozen.name().after..=map.applied_index().0, frozen.bytes()));
-        self.written_trees.retain(|(indexes, _)| self.held.has_any_within(indexes));
+        self.written_trees.retain(|(indexes, _)| self.held.has_state_in_range(indexes));
         self.written_bytes_max = bytes_max;
     }
 
@@ -277,14 +277,14 @@ impl ReadSnapshots {
             }
             SnapshotRequest::Close(id) => {
                 self.release(*id);
-                self.keep_within_memory(map);
+                self.enforce_memory_limit(map);
                 (id.index, SnapshotResponse::Gone)
             }
         })
     }
 
     /// Releases those whose lifetime is over.
-    pub fn expire(&mut self, now: Duration) {
+    pub fn release_expired(&mut self, now: Duration) {
         let expired = self.held.0.iter().filter(|(_, (_, until))| *until <= now).map(|(id, _)| *id);
         expired.collect::<Vec<_>>().into_iter().for_each(|id| self.release(id));
     }
@@ -294,8 +294,8 @@ impl ReadSnapshots {
     }
 
     /// Releases the oldest while the writes to `map` have left them more memory than they may keep.
-    pub fn keep_within_memory(&mut self, map: &mut StateMachine) {
-        while self.replaced_bytes(map) + self.written_bytes().saturating_sub(self.written_bytes_max)
+    pub fn enforce_memory_limit(&mut self, map: &mut StateMachine) {
+        while self.replaced_bytes(map) + self.flushed_tree_bytes().saturating_sub(self.written_bytes_max)
             > self.limits.bytes as u64
             && let Some((oldest, _)) = self.held.0.get_min()
         {
@@ -324,14 +324,14 @@ impl StateMachine {
 impl PairStore {
     fn read(&self, read: &SnapshotRead) -> ReadResult<SnapshotResponse> {
         Ok(match read {
-            SnapshotRead::Keys(keys) => {
-                self.each(keys, |_, found| found)?.map_or(SnapshotResponse::TooLong, SnapshotResponse::Values)
-            }
+            SnapshotRead::Keys(keys) => self
+                .get_each(keys, |_, found| found)?
+                .map_or(SnapshotResponse::TooLong, SnapshotResponse::Values),
             SnapshotRead::Page(scan) => SnapshotResponse::Page(self.scan(scan)?),
             SnapshotRead::PageBack(scan) => SnapshotResponse::Page(self.scan_back(scan)?),
             SnapshotRead::Count(scan) => {
                 let (limit, mut seen, mut last) = (scan.limit.clamp(1, COUNTED_PER_REQUEST_MAX), 0, None);
-                self.each_key(&scan.keys, scan.after.as_deref(), |key, _| {
+                self.for_each_key(&scan.keys, scan.after.as_deref(), |key, _| {
                     seen += 1;
                     if seen == limit {
                         last = Some(Bytes::copy_from_slice(key));

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::codec::{self, octets, optional_octets};
 use crate::kv::layers::{MergedScan, ReadResult};
-use crate::kv::prefix::end_of;
+use crate::kv::prefix::first_key_after_prefix;
 use crate::kv::store::page::StoredPage;
 use crate::kv::store::pairs::PairStore;
 use crate::kv::store::tree::Located;
@@ -41,7 +41,7 @@ impl Scan {
 
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest().max(self.after.as_ref().map_or(0, Bytes::len))
+        self.keys.longest_bound().max(self.after.as_ref().map_or(0, Bytes::len))
     }
 
     /// The scan for the page after `page`, which this scan returned; `None` if that was the last page.
@@ -121,11 +121,11 @@ impl Keys {
 
     /// Whether `key` is in the range.
     pub fn contains(&self, key: impl AsRef<[u8]>) -> bool {
-        key.as_ref() >= self.first() && self.holds(key.as_ref())
+        key.as_ref() >= self.start_key() && self.is_before_end(key.as_ref())
     }
 
     /// A prefix common to all keys in the range.
-    pub(crate) fn shared(&self) -> &[u8] {
+    pub(crate) fn common_prefix(&self) -> &[u8] {
         match self {
             Self::Prefix(prefix) => prefix,
             Self::Range { start, end } => {
@@ -136,7 +136,7 @@ impl Keys {
     }
 
     /// The total length of the bounds.
-    pub(crate) fn length(&self) -> usize {
+    pub(crate) fn bounds_length(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
             Self::Range { start, end } => start.len() + end.as_ref().map_or(0, Bytes::len),
@@ -144,14 +144,14 @@ impl Keys {
     }
 
     /// The length of the longer bound.
-    pub(in crate::kv) fn longest(&self) -> usize {
+    pub(in crate::kv) fn longest_bound(&self) -> usize {
         match self {
             Self::Prefix(prefix) => prefix.len(),
             Self::Range { start, end } => start.len().max(end.as_ref().map_or(0, Bytes::len)),
         }
     }
 
-    pub(crate) fn first(&self) -> &[u8] {
+    pub(crate) fn start_key(&self) -> &[u8] {
         match self {
             Self::Prefix(prefix) => prefix,
             Self::Range { start, .. } => start,
@@ -159,15 +159,15 @@ impl Keys {
     }
 
     /// The first key after the range; `None` if there is none.
-    fn end(&self) -> Option<Bytes> {
+    fn end_key(&self) -> Option<Bytes> {
         match self {
-            Self::Prefix(prefix) => end_of(prefix),
+            Self::Prefix(prefix) => first_key_after_prefix(prefix),
             Self::Range { end, .. } => end.clone(),
         }
     }
 
-    /// Whether `key`, which must not be before [`Keys::first`], is in the range.
-    pub(in crate::kv) fn holds(&self, key: &[u8]) -> bool {
+    /// Whether `key`, which must not be before [`Keys::start_key`], is in the range.
+    pub(in crate::kv) fn is_before_end(&self, key: &[u8]) -> bool {
         match self {
             Self::Prefix(prefix) => key.starts_with(prefix),
             Self::Range { end, .. } => end.as_ref().is_none_or(|end| key < &end[..]),
@@ -178,36 +178,36 @@ impl Keys {
 impl PairStore {
     /// The pairs of the tree that are in the range and above `after`.
     fn ascending<'a>(&'a self, keys: &'a Keys, after: Option<&'a [u8]>) -> impl Iterator<Item = Located<'a>> {
-        let pairs = self.tree.ascending(after.map_or(keys.first(), |after| after.max(keys.first())));
+        let pairs = self.tree.ascending(after.map_or(keys.start_key(), |after| after.max(keys.start_key())));
         pairs
             .skip_while(move |(_, pair)| Some(pair.key) == after)
-            .take_while(|(_, pair)| keys.holds(pair.key))
+            .take_while(|(_, pair)| keys.is_before_end(pair.key))
     }
 
     /// Passes to `read` the pairs of all layers that are in the range and above `after`. `None`: the tree is the only layer.
     #[inline]
-    fn through_layers<T>(
+    fn scan_layers<T>(
         &self,
         keys: &Keys,
         after: Option<&[u8]>,
         read: impl FnOnce(MergedScan<'_>) -> ReadResult<T>,
     ) -> Option<ReadResult<T>> {
         let layers = self.layers.as_ref()?;
-        let (next, end) = (after.map(|after| [after, &[0]].concat()).unwrap_or_default(), keys.end());
-        let range = (keys.first().max(&next), end.as_deref());
+        let (next, end) = (after.map(|after| [after, &[0]].concat()).unwrap_or_default(), keys.end_key());
+        let range = (keys.start_key().max(&next), end.as_deref());
         Some(MergedScan::new((&self.tree, layers), range, Direction::Ascending).and_then(read))
     }
 
     /// Passes to `visit` each key in the range and above `after`, in ascending order and with its version, until it returns `false`.
-    pub(in crate::kv) fn each_key(
+    pub(in crate::kv) fn for_each_key(
         &self,
         keys: &Keys,
         after: Option<&[u8]>,
         mut visit: impl FnMut(&[u8], u64) -> bool,
     ) -> ReadResult<()> {
-        let merged = self.through_layers(keys, after, |mut pairs| {
-            while pairs.key()?.is_some_and(|(key, version)| visit(key, version)) {
-                pairs.step()?;
+        let merged = self.scan_layers(keys, after, |mut pairs| {
+            while pairs.current_key()?.is_some_and(|(key, version)| visit(key, version)) {
+                pairs.advance()?;
             }
             Ok(())
         });
@@ -219,13 +219,13 @@ impl PairStore {
 
     pub(in crate::kv) fn scan(&self, scan: &Scan) -> ReadResult<Page> {
         let after = scan.after.as_deref();
-        self.through_layers(&scan.keys, after, |pairs| fill_page_from_layers(pairs, scan.limit))
+        self.scan_layers(&scan.keys, after, |pairs| fill_page_from_layers(pairs, scan.limit))
             .unwrap_or_else(|| Ok(fill_page(self.ascending(&scan.keys, after), scan.limit)))
     }
 
     /// A page in descending key order, of the keys below `scan.after`.
     pub(in crate::kv) fn scan_back(&self, scan: &Scan) -> ReadResult<Page> {
-        let (start, end) = (scan.keys.first(), scan.keys.end());
+        let (start, end) = (scan.keys.start_key(), scan.keys.end_key());
         let end = end.iter().chain(&scan.after).min().map(|end| &end[..]);
         let Some(layers) = &self.layers else {
             return Ok(fill_page(
@@ -245,14 +245,14 @@ fn fill_page_from_layers(mut pairs: MergedScan<'_>, limit: u32) -> ReadResult<Pa
     let (limit, mut bytes) = (limit.clamp(1, PAGE_PAIRS) as usize, 0);
     let mut page = Vec::with_capacity(limit.min(PREALLOCATED_PAIRS));
     while page.len() < limit
-        && let Some(pair) = pairs.pair()?
+        && let Some(pair) = pairs.current_pair()?
     {
         bytes += pair.key.len() as u64 + pair.value.len() as u64;
         if bytes > PAGE_BYTES && !page.is_empty() {
             break;
         }
         page.push(pair);
-        pairs.step()?;
+        pairs.advance()?;
     }
     Ok(Page { pairs: page, more: !pairs.is_at_end() })
 }
@@ -269,7 +269,7 @@ fn fill_page<'a>(pairs: impl Iterator<Item = Located<'a>>, limit: u32) -> Page {
             break;
         }
         current.take_if(|(stored, _)| stored.records().as_ptr() != from.records().as_ptr());
-        let (key, value) = match current.get_or_insert_with(|| (from, from.shared())) {
+        let (key, value) = match current.get_or_insert_with(|| (from, from.shared_records())) {
             (_, Some(records)) => (records.slice_ref(pair.key), records.slice_ref(pair.value)),
             (_, None) => (Bytes::copy_from_slice(pair.key), from.value(pair)),
         };

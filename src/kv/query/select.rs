@@ -104,14 +104,14 @@ impl Select {
     }
 
     /// The approximate number of pairs that the read examines.
-    pub fn cost(&self) -> usize {
+    pub fn pairs_examined(&self) -> usize {
         let conditions: usize =
-            self.conditions.iter().map(|condition| 1 + condition.counted() as usize).sum();
+            self.conditions.iter().map(|condition| 1 + condition.counted_pairs_max() as usize).sum();
         conditions + self.wanted.keys().len()
     }
 
     /// The approximate memory use in bytes.
-    pub(crate) fn memory(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         let keys: usize = self.wanted.keys().iter().map(|key| 32 + key.0.len()).sum();
         keys + self
             .conditions
@@ -128,7 +128,7 @@ impl StateMachine {
     /// # Errors
     /// A table cannot be read.
     pub fn select(&self, select: &Select, now: LogTime) -> ReadResult<Selected> {
-        if self.pairs.first_unmet(&select.conditions)?.is_some() {
+        if self.pairs.first_unmet_condition(&select.conditions)?.is_some() {
             return Ok(Selected::Unmet);
         }
         let with_ttl = |key: &[u8], found| {
@@ -138,16 +138,18 @@ impl StateMachine {
         Ok(match &select.wanted {
             Wanted::Page(scan) => Selected::Page(self.scan(scan)?),
             Wanted::Keys(keys) => {
-                self.pairs.each(keys, |_, found| found)?.map_or(Selected::TooLong, Selected::Values)
+                self.pairs.get_each(keys, |_, found| found)?.map_or(Selected::TooLong, Selected::Values)
             }
-            Wanted::Ttls(keys) => self.pairs.each(keys, with_ttl)?.map_or(Selected::TooLong, Selected::Ttls),
+            Wanted::Ttls(keys) => {
+                self.pairs.get_each(keys, with_ttl)?.map_or(Selected::TooLong, Selected::Ttls)
+            }
         })
     }
 }
 
 impl PairStore {
     /// Maps each key's value through `convert`; `None` if the values exceed [`SELECTED_BYTES_MAX`] in total.
-    pub(super) fn each<T>(
+    pub(super) fn get_each<T>(
         &self,
         keys: &[WantedKey],
         convert: impl Fn(&[u8], Versioned) -> T,

@@ -72,10 +72,10 @@ pub struct KeyChange {
 impl WatchRequest {
     /// The length of the longest key in the request.
     pub fn longest_key(&self) -> usize {
-        self.keys.longest().max(if let LoadedThrough::Key(key) = &self.through { key.len() } else { 0 })
+        self.keys.longest_bound().max(if let LoadedThrough::Key(key) = &self.through { key.len() } else { 0 })
     }
 
-    fn has(&self, key: &[u8]) -> bool {
+    fn is_key_loaded(&self, key: &[u8]) -> bool {
         match &self.through {
             LoadedThrough::Nothing => false,
             LoadedThrough::Key(last) => key <= &last[..] && self.keys.contains(key),
@@ -85,27 +85,27 @@ impl WatchRequest {
 }
 
 impl KeyChange {
-    fn of((index, key, effect): (u64, &[u8], Effect<'_>)) -> Self {
+    fn from_history((index, key, effect): (u64, &[u8], Effect<'_>)) -> Self {
         let value =
             if let Effect::Stored(value) = effect { Some(Bytes::copy_from_slice(value)) } else { None };
         Self { index, key: Bytes::copy_from_slice(key), value, expired: effect == Effect::Expired }
     }
 
     /// The size charged against a response's limit.
-    fn bytes(&self) -> usize {
+    fn charged_bytes(&self) -> usize {
         CHANGE_OVERHEAD_BYTES + self.key.len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
 impl WatchResponse {
     /// A response that reports no changes between two indexes.
-    pub fn nothing(between: std::ops::Range<u64>) -> Self {
+    pub fn without_changes(between: std::ops::Range<u64>) -> Self {
         Self { after: between.start, index: between.end, changes: Vec::new(), page: None }
     }
 
     /// Whether this response is so long that it may end before the member's latest entry.
     pub(crate) fn may_be_cut_short(&self) -> bool {
-        self.changes.iter().map(KeyChange::bytes).sum::<usize>() > RESPONSE_BYTES_MAX / 4
+        self.changes.iter().map(KeyChange::charged_bytes).sum::<usize>() > RESPONSE_BYTES_MAX / 4
     }
 }
 
@@ -114,7 +114,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn watch(&self, history: &History, watch: &WatchRequest) -> ReadResult<WatchResponse> {
+    pub fn serve_watch(&self, history: &History, watch: &WatchRequest) -> ReadResult<WatchResponse> {
         let (response, scan) = self.watch_changes(history, watch);
         Ok(WatchResponse { page: scan.map(|scan| self.scan(&scan)).transpose()?, ..response })
     }
@@ -127,8 +127,8 @@ impl StateMachine {
     ) -> (WatchResponse, Option<Scan>) {
         let applied = self.applied.index.0;
         let response = match watch.through {
-            LoadedThrough::Nothing => WatchResponse::nothing(applied..applied),
-            LoadedThrough::Key(_) | LoadedThrough::All => changes(history, watch, applied),
+            LoadedThrough::Nothing => WatchResponse::without_changes(applied..applied),
+            LoadedThrough::Key(_) | LoadedThrough::All => changes_that_fit(history, watch, applied),
         };
         let after = match &watch.through {
             LoadedThrough::Nothing => None,
@@ -142,14 +142,23 @@ impl StateMachine {
 
     /// The changes of the first entry that has any, omitting the first `skip`. Until the last of them is included, the response's
     /// index is the one before that entry.
-    pub(crate) fn watch_entry(&self, history: &History, watch: &WatchRequest, skip: u32) -> WatchResponse {
+    pub(crate) fn watch_entry_part(
+        &self,
+        history: &History,
+        watch: &WatchRequest,
+        skip: u32,
+    ) -> WatchResponse {
         let (applied, mut bytes) = (self.applied.index.0, 0);
-        let after = watch.after.max(history.since()).min(applied);
-        let mut all = history.after(after).filter(|(_, key, _)| watch.has(key)).peekable();
-        let Some((entry, ..)) = all.peek().copied() else { return WatchResponse::nothing(after..applied) };
-        let mut response = WatchResponse::nothing(after..entry);
-        for changed in all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(KeyChange::of) {
-            bytes += changed.bytes();
+        let after = watch.after.max(history.complete_after()).min(applied);
+        let mut all = history.changes_after(after).filter(|(_, key, _)| watch.is_key_loaded(key)).peekable();
+        let Some((entry, ..)) = all.peek().copied() else {
+            return WatchResponse::without_changes(after..applied);
+        };
+        let mut response = WatchResponse::without_changes(after..entry);
+        for changed in
+            all.take_while(|(index, ..)| *index == entry).skip(skip as usize).map(KeyChange::from_history)
+        {
+            bytes += changed.charged_bytes();
             if bytes > RESPONSE_BYTES_MAX {
                 response.index = entry - 1;
                 break;
@@ -161,16 +170,24 @@ impl StateMachine {
 }
 
 /// As many whole entries as fit into one response.
-fn changes(history: &History, watch: &WatchRequest, applied: u64) -> WatchResponse {
-    let after = watch.after.max(history.since()).min(applied);
-    let (mut response, mut bytes) = (WatchResponse::nothing(after..applied), 0);
-    for changed in history.after(after).filter(|(_, key, _)| watch.has(key)).map(KeyChange::of) {
+fn changes_that_fit(history: &History, watch: &WatchRequest, applied: u64) -> WatchResponse {
+    let after = watch.after.max(history.complete_after()).min(applied);
+    let (mut response, mut bytes) = (WatchResponse::without_changes(after..applied), 0);
+    for changed in history
+        .changes_after(after)
+        .filter(|(_, key, _)| watch.is_key_loaded(key))
+        .map(KeyChange::from_history)
+    {
         let index = changed.index;
-        bytes += changed.bytes();
+        bytes += changed.charged_bytes();
         if bytes > RESPONSE_BYTES_MAX {
             response.changes.retain(|change| change.index < index);
             response.index = index - 1;
-            return if response.changes.is_empty() { WatchResponse::nothing(index..index) } else { response };
+            return if response.changes.is_empty() {
+                WatchResponse::without_changes(index..index)
+            } else {
+                response
+            };
         }
         response.changes.push(changed);
     }

@@ -83,7 +83,7 @@ impl RecordKind {
     }
 
     /// The maximum body length for this kind, checked before the body is buffered.
-    pub(in crate::kv) fn body_max(self, version: u8, limits: &Limits) -> usize {
+    pub(in crate::kv) fn body_bytes_max(self, version: u8, limits: &Limits) -> usize {
         match self {
             Self::Head => HeadRecord::length(version),
             Self::Pair => PAIR_FIXED_BYTES + limits.key_bytes as usize + limits.value_bytes as usize,
@@ -95,7 +95,7 @@ impl RecordKind {
 }
 
 impl HeadRecord {
-    pub(in crate::kv) fn of(machine: &StateMachine) -> Self {
+    pub(in crate::kv) fn from_machine(machine: &StateMachine) -> Self {
         Self {
             limits: machine.limits,
             log_time: machine.log_time,
@@ -110,8 +110,8 @@ impl HeadRecord {
         if version == FIRST_FORMAT_VERSION { HEAD_BODY_BYTES } else { HEAD_BODY_BYTES + 8 }
     }
 
-    pub(in crate::kv) fn put(&self, version: u8, out: &mut Vec<u8>) {
-        put_header(out, RecordKind::Head, Self::length(version));
+    pub(in crate::kv) fn encode(&self, version: u8, out: &mut Vec<u8>) {
+        encode_header(out, RecordKind::Head, Self::length(version));
         let Limits { key_bytes, value_bytes, sessions, session_ttl_ms, window } = self.limits;
         [key_bytes, value_bytes, sessions, window].into_iter().for_each(|number| out.put_u32_le(number));
         let Position { index, term } = self.applied;
@@ -123,7 +123,7 @@ impl HeadRecord {
         }
     }
 
-    pub(in crate::kv) fn take(version: u8, mut body: RecordBody<'_>) -> Option<Self> {
+    pub(in crate::kv) fn decode(version: u8, mut body: RecordBody<'_>) -> Option<Self> {
         let (key_bytes, value_bytes) = (body.u32()?, body.u32()?);
         let (sessions, window) = (body.u32()?, body.u32()?);
         let limits = Limits { key_bytes, value_bytes, sessions, session_ttl_ms: body.u64()?, window };
@@ -150,10 +150,10 @@ impl StoredPair<'_> {
         RECORD_HEADER_BYTES + PAIR_FIXED_BYTES + self.key.len() + self.value.len()
     }
 
-    pub(in crate::kv) fn put(&self, out: &mut impl BufMut) {
-        put_header(out, RecordKind::Pair, self.length() - RECORD_HEADER_BYTES);
+    pub(in crate::kv) fn encode(&self, out: &mut impl BufMut) {
+        encode_header(out, RecordKind::Pair, self.length() - RECORD_HEADER_BYTES);
         out.put_u64_le(self.version);
-        out.put_u32_le(length(self.key.len()));
+        out.put_u32_le(length_as_u32(self.key.len()));
         out.put_slice(self.key);
         out.put_slice(self.value);
     }
@@ -171,19 +171,23 @@ impl<'a> Iterator for PairRecords<'a> {
         let [_, length @ ..] = *header;
         let (body, rest) = rest.split_at_checked(u32::from_le_bytes(length) as usize)?;
         self.0 = rest;
-        take_pair(RecordBody(body))
+        decode_pair(RecordBody(body))
     }
 }
 
-pub(in crate::kv) fn take_pair(mut body: RecordBody<'_>) -> Option<StoredPair<'_>> {
+pub(in crate::kv) fn decode_pair(mut body: RecordBody<'_>) -> Option<StoredPair<'_>> {
     let version = body.u64()?;
     let key_length = body.u32()?;
     let (key, value) = body.0.split_at_checked(key_length as usize)?;
     Some(StoredPair { key, value, version })
 }
 
-pub(in crate::kv) fn put_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
-    put_header(out, RecordKind::Session, SESSION_FIXED_BYTES + session.unacknowledged().len() * REPLY_BYTES);
+pub(in crate::kv) fn encode_session(out: &mut Vec<u8>, id: SessionId, session: &Session) {
+    encode_header(
+        out,
+        RecordKind::Session,
+        SESSION_FIXED_BYTES + session.unacknowledged().len() * REPLY_BYTES,
+    );
     out.put_u64_le(id.0);
     out.put_slice(&session.owner.0);
     [session.last_used.0, session.queued.0, session.acked_below]
@@ -199,23 +203,23 @@ pub(in crate::kv) fn put_session(out: &mut Vec<u8>, id: SessionId, session: &Ses
     }
 }
 
-pub(in crate::kv) fn put_life(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
-    put_header(out, RecordKind::Ttl, TTL_FIXED_BYTES + key.len());
+pub(in crate::kv) fn encode_ttl(out: &mut Vec<u8>, key: &[u8], end: LogTime) {
+    encode_header(out, RecordKind::Ttl, TTL_FIXED_BYTES + key.len());
     out.put_u64_le(end.0);
     out.put_slice(key);
 }
 
-pub(in crate::kv) fn put_tables(out: &mut Vec<u8>, data_bytes: u64) {
-    put_header(out, RecordKind::Tables, TABLES_BODY_BYTES);
+pub(in crate::kv) fn encode_tables(out: &mut Vec<u8>, data_bytes: u64) {
+    encode_header(out, RecordKind::Tables, TABLES_BODY_BYTES);
     out.put_u64_le(data_bytes);
 }
 
-pub(in crate::kv) fn take_life(mut body: RecordBody<'_>) -> Option<(LogTime, &[u8])> {
+pub(in crate::kv) fn decode_ttl(mut body: RecordBody<'_>) -> Option<(LogTime, &[u8])> {
     Some((LogTime(body.u64()?), body.0))
 }
 
 /// Decodes a session record of this format version.
-pub(in crate::kv) fn take_session(version: u8, mut body: RecordBody<'_>) -> Option<(SessionId, Session)> {
+pub(in crate::kv) fn decode_session(version: u8, mut body: RecordBody<'_>) -> Option<(SessionId, Session)> {
     let id = SessionId(body.u64()?);
     let owner = Owner(body.array()?);
     let (last_used, queued) = (LogTime(body.u64()?), LogTime(body.u64()?));
@@ -225,7 +229,7 @@ pub(in crate::kv) fn take_session(version: u8, mut body: RecordBody<'_>) -> Opti
         let (sequence, at) = (body.u64()?, Index(body.u64()?));
         let [kind] = body.array()?;
         let reply = CachedReply { kind, first: body.u64()?, second: body.u64()? };
-        if !reply.is_known(version) {
+        if !reply.is_valid_in_format(version) {
             return None;
         }
         replies.push(ExecutedRequest { sequence, at, reply, fingerprint: None });
@@ -233,13 +237,13 @@ pub(in crate::kv) fn take_session(version: u8, mut body: RecordBody<'_>) -> Opti
     Some((id, Session { owner, last_used, queued, acked_below, replies }))
 }
 
-fn put_header(out: &mut impl BufMut, kind: RecordKind, body: usize) {
+fn encode_header(out: &mut impl BufMut, kind: RecordKind, body: usize) {
     out.put_u8(kind as u8);
-    out.put_u32_le(length(body));
+    out.put_u32_le(length_as_u32(body));
 }
 
 /// Lengths are sums of limits of at most 16 MiB each, so they fit. One that did not would be read back as corrupt.
-fn length(bytes: usize) -> u32 {
+fn length_as_u32(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }
 

@@ -8,7 +8,7 @@ use thiserror::Error;
 
 use super::format::{
     FIRST_FORMAT_VERSION, FORMAT_VERSION, HeadRecord, RECORD_HEADER_BYTES, RecordBody, RecordKind,
-    WITH_TABLES_FLAG, take_life, take_pair, take_session,
+    WITH_TABLES_FLAG, decode_pair, decode_session, decode_ttl,
 };
 use crate::kv::command::SessionId;
 use crate::kv::layers::Layers;
@@ -103,21 +103,21 @@ impl SnapshotOutline {
         self.map
     }
 
-    pub(crate) fn pairs(&self) -> u64 {
+    pub(crate) fn pair_count(&self) -> u64 {
         self.map.len() as u64
     }
 
-    pub(crate) fn ttls(&self) -> u64 {
+    pub(crate) fn ttl_count(&self) -> u64 {
         self.map.ttls_len() as u64
     }
 
     pub(crate) fn ttl(&self, key: &[u8]) -> Option<Duration> {
-        self.map.ttl(key)
+        self.map.remaining_ttl(key)
     }
 
     /// The check of [`SnapshotDecoder::finish`] that needs the pairs, of which `found` have a TTL.
     pub(crate) fn check_ttls(&self, found: u64) -> Result<(), RestoreError> {
-        if found == self.ttls() {
+        if found == self.ttl_count() {
             Ok(())
         } else {
             Err(RestoreError::Damaged { at: self.end, what: TTL_OF_ABSENT_KEY })
@@ -188,20 +188,20 @@ impl SnapshotDecoder {
     /// # Errors
     /// [`RestoreError`]. Every later call returns the same error.
     pub fn feed(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        self.feed_passing(bytes, |_| {})
+        self.feed_and_pass_pairs(bytes, |_| {})
     }
 
     /// As [`SnapshotDecoder::feed`]. A decoder [`for_tables`](Self::for_tables) passes each pair to `pass`, in key order.
     ///
     /// # Errors
     /// As [`SnapshotDecoder::feed`].
-    pub fn feed_passing(
+    pub fn feed_and_pass_pairs(
         &mut self,
         bytes: &[u8],
         mut pass: impl FnMut(Record<'_>),
     ) -> Result<(), RestoreError> {
         if self.failed.is_none() {
-            self.failed = self.take(bytes, &mut pass).err();
+            self.failed = self.consume(bytes, &mut pass).err();
         }
         self.failed.clone().map_or(Ok(()), Err)
     }
@@ -211,7 +211,7 @@ impl SnapshotDecoder {
     /// # Errors
     /// [`RestoreError::Incomplete`] if the content is truncated, or the error that [`SnapshotDecoder::feed`] returned.
     pub fn finish(self) -> Result<StateMachine, RestoreError> {
-        let (at, map) = (self.record, self.without_tables()?);
+        let (at, map) = (self.record, self.into_state_machine()?);
         match map.pairs.ttls.expiries.keys().all(|key| map.pairs.tree.get(key).is_some()) {
             true => Ok(map),
             false => Err(RestoreError::Damaged { at, what: TTL_OF_ABSENT_KEY }),
@@ -222,24 +222,24 @@ impl SnapshotDecoder {
     ///
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
-    pub fn check_whole(&self) -> Result<Position, RestoreError> {
-        self.check_fed()?;
+    pub fn check_complete_with_pairs(&self) -> Result<Position, RestoreError> {
+        self.check_complete()?;
         if self.omits_pairs { Err(RestoreError::NeedsTables) } else { Ok(self.head.applied) }
     }
 
     /// The position, the limits, and the number and the bytes of the pairs, once a content without pairs has been fed.
     pub(crate) fn summary(&self) -> Result<(Position, Limits, (u64, u64)), RestoreError> {
         let HeadRecord { applied, limits, pairs, .. } = self.head;
-        self.check_fed().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
+        self.check_complete().map(|()| (applied, limits, (pairs, self.data_bytes.unwrap_or(0))))
     }
 
-    /// As [`SnapshotDecoder::check_whole`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
+    /// As [`SnapshotDecoder::check_complete_with_pairs`], and returns what a decoder [`for_tables`](Self::for_tables) has kept.
     pub(crate) fn finish_without_pairs(self) -> Result<SnapshotOutline, RestoreError> {
-        self.check_whole()?;
-        Ok(SnapshotOutline { end: self.record, map: self.without_tables()? })
+        self.check_complete_with_pairs()?;
+        Ok(SnapshotOutline { end: self.record, map: self.into_state_machine()? })
     }
 
-    fn check_fed(&self) -> Result<(), RestoreError> {
+    fn check_complete(&self) -> Result<(), RestoreError> {
         match (&self.failed, self.next) {
             (Some(error), _) => Err(error.clone()),
             (None, ExpectedItem::End) => Ok(()),
@@ -250,45 +250,45 @@ impl SnapshotDecoder {
     }
 
     /// As [`SnapshotDecoder::finish`], for a decoder [`for_tables`](Self::for_tables). `tables` have the pairs, oldest first. If
-    /// they do not begin at index 0, the map is of no use before [`StateMachine::stack_on`].
+    /// they do not begin at index 0, the map is of no use before [`StateMachine::stack_on_tables_of`].
     ///
     /// # Errors
     /// As [`SnapshotDecoder::finish`].
-    pub fn finish_on(self, tables: Vec<Table>) -> Result<StateMachine, RestoreError> {
-        let mut map = self.without_tables()?;
+    pub fn finish_on_tables(self, tables: Vec<Table>) -> Result<StateMachine, RestoreError> {
+        let mut map = self.into_state_machine()?;
         let (pairs, bytes) = (map.pairs.length as u64, map.pairs.bytes);
         let has_all = tables.first().is_none_or(|oldest| oldest.name().after == 0);
         if has_all && pairs.saturating_add(bytes) > tables.iter().map(Table::record_bytes).sum() {
             return Err(RestoreError::Damaged { at: 1, what: "more pairs than its tables have" });
         }
-        map.pairs.layers = Some(Layers::above(tables, map.applied.index.0));
+        map.pairs.layers = Some(Layers::above_tables(tables, map.applied.index.0));
         Ok(map)
     }
 
-    fn without_tables(self) -> Result<StateMachine, RestoreError> {
-        self.check_fed()?;
+    fn into_state_machine(self) -> Result<StateMachine, RestoreError> {
+        self.check_complete()?;
         let pairs = self.pairs.finish();
         let (length, bytes) = (self.head.pairs as usize, self.data_bytes.unwrap_or(pairs.bytes));
         Ok(StateMachine { pairs: PairStore { ttls: self.ttls, length, bytes, ..pairs }, ..self.machine })
     }
 
-    fn take(&mut self, mut bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
+    fn consume(&mut self, mut bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
         while !bytes.is_empty() {
             let wanted = self.next.length().saturating_sub(self.pending.len());
             if wanted == 0 {
-                return Err(self.damaged("bytes after the last record"));
+                return Err(self.damage_error("bytes after the last record"));
             }
             let (here, rest) = bytes.split_at(wanted.min(bytes.len()));
             self.fed += here.len() as u64;
             bytes = rest;
             if self.pending.is_empty() && here.len() == wanted {
-                self.advance(here, pass)?;
+                self.process_item(here, pass)?;
                 continue;
             }
             self.pending.extend_from_slice(here);
             if here.len() == wanted {
                 let whole = std::mem::take(&mut self.pending);
-                self.advance(&whole, pass)?;
+                self.process_item(&whole, pass)?;
                 self.pending = whole;
                 self.pending.clear();
             }
@@ -297,23 +297,25 @@ impl SnapshotDecoder {
     }
 
     /// Processes the expected item, which `bytes` hold completely.
-    fn advance(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
+    fn process_item(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
         match self.next {
-            ExpectedItem::Version => self.version(bytes),
-            ExpectedItem::Header(kind) => self.header(kind, bytes),
+            ExpectedItem::Version => self.read_version(bytes),
+            ExpectedItem::Header(kind) => self.read_header(kind, bytes),
             ExpectedItem::Body(kind, _) => {
                 match kind {
-                    RecordKind::Head => self.head(bytes)?,
-                    RecordKind::Pair => self.pair(bytes, pass)?,
-                    RecordKind::Session => self.session(bytes)?,
-                    RecordKind::Ttl => self.ttl(bytes)?,
+                    RecordKind::Head => self.read_head(bytes)?,
+                    RecordKind::Pair => self.read_pair(bytes, pass)?,
+                    RecordKind::Session => self.read_session(bytes)?,
+                    RecordKind::Ttl => self.read_ttl(bytes)?,
                     RecordKind::Tables => {
                         self.data_bytes = Some(
-                            RecordBody(bytes).u64().ok_or_else(|| self.damaged("no size of the pairs"))?,
+                            RecordBody(bytes)
+                                .u64()
+                                .ok_or_else(|| self.damage_error("no size of the pairs"))?,
                         );
                     }
                 }
-                self.next = self.following();
+                self.next = self.next_expected_record();
                 self.record = self.fed;
                 Ok(())
             }
@@ -322,7 +324,7 @@ impl SnapshotDecoder {
     }
 
     /// The next record to expect, according to the counts in the head.
-    fn following(&self) -> ExpectedItem {
+    fn next_expected_record(&self) -> ExpectedItem {
         if self.omits_pairs && self.data_bytes.is_none() {
             ExpectedItem::Header(RecordKind::Tables)
         } else if !self.omits_pairs && self.pairs.length() < self.head.pairs {
@@ -336,12 +338,12 @@ impl SnapshotDecoder {
         }
     }
 
-    fn version(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn read_version(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         match bytes {
             [_] if Self::needs_tables(bytes) && !self.is_for_tables => Err(RestoreError::NeedsTables),
             [version] if Self::needs_tables(bytes) => {
                 self.omits_pairs = true;
-                self.version(&[version - WITH_TABLES_FLAG])
+                self.read_version(&[version - WITH_TABLES_FLAG])
             }
             [version @ FIRST_FORMAT_VERSION..=FORMAT_VERSION] => {
                 self.version = *version;
@@ -350,32 +352,38 @@ impl SnapshotDecoder {
                 Ok(())
             }
             [found, ..] => Err(RestoreError::Version { found: *found }),
-            [] => Err(self.damaged("no version")),
+            [] => Err(self.damage_error("no version")),
         }
     }
 
-    fn header(&mut self, expected: RecordKind, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn read_header(&mut self, expected: RecordKind, bytes: &[u8]) -> Result<(), RestoreError> {
         let mut header = RecordBody(bytes);
         let kind = header.array().and_then(|[byte]| RecordKind::from_byte(byte));
-        self.check(kind == Some(expected), "unexpected record kind")?;
+        self.require(kind == Some(expected), "unexpected record kind")?;
         let length = header.u32().map_or(usize::MAX, |length| length as usize);
-        self.check(length <= expected.body_max(self.version, &self.head.limits), "length over the limits")?;
+        self.require(
+            length <= expected.body_bytes_max(self.version, &self.head.limits),
+            "length over the limits",
+        )?;
         // No body is empty, and an empty one would never be complete.
-        self.check(length > 0, "empty body")?;
+        self.require(length > 0, "empty body")?;
         self.next = ExpectedItem::Body(expected, length);
         Ok(())
     }
 
-    fn head(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let head = HeadRecord::take(self.version, RecordBody(bytes))
-            .ok_or_else(|| self.damaged("wrong head length"))?;
-        self.check(head.limits.check_workable().is_ok(), "limits out of range")?;
-        self.check(head.sessions <= u64::from(head.limits.sessions), "more sessions than the limits allow")?;
+    fn read_head(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+        let head = HeadRecord::decode(self.version, RecordBody(bytes))
+            .ok_or_else(|| self.damage_error("wrong head length"))?;
+        self.require(head.limits.check_ranges_with_any_window().is_ok(), "limits out of range")?;
+        self.require(
+            head.sessions <= u64::from(head.limits.sessions),
+            "more sessions than the limits allow",
+        )?;
         // Each pair and session was created by an entry of its own, except that one transaction can store several pairs.
         let together = if self.version == FIRST_FORMAT_VERSION { 1 } else { PARTS_MAX as u64 };
         let made = head.pairs.div_ceil(together).saturating_add(head.sessions);
-        self.check(made <= head.applied.index.0, "more records than entries")?;
-        self.check(head.ttls <= head.pairs, "more TTLs than pairs")?;
+        self.require(made <= head.applied.index.0, "more records than entries")?;
+        self.require(head.ttls <= head.pairs, "more TTLs than pairs")?;
         self.machine = StateMachine::new(head.limits);
         self.machine.log_time = head.log_time;
         self.machine.applied = head.applied;
@@ -384,15 +392,16 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn pair(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
-        let pair = take_pair(RecordBody(bytes)).ok_or_else(|| self.damaged("pair shorter than its key"))?;
+    fn read_pair(&mut self, bytes: &[u8], pass: &mut impl FnMut(Record<'_>)) -> Result<(), RestoreError> {
+        let pair =
+            decode_pair(RecordBody(bytes)).ok_or_else(|| self.damage_error("pair shorter than its key"))?;
         let limits = &self.head.limits;
-        self.check(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
-        self.check(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
-        self.check(pair.key > self.pairs.last_key(), "keys out of order")?;
-        self.check((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
+        self.require(limits.check_key(pair.key).is_ok(), "key outside the limits")?;
+        self.require(limits.check_value(pair.value.len() as u64).is_ok(), "value outside the limits")?;
+        self.require(pair.key > self.pairs.last_key(), "keys out of order")?;
+        self.require((1..=self.head.applied.index.0).contains(&pair.version), "version out of range")?;
         if self.is_for_tables {
-            self.pairs.count(pair);
+            self.pairs.count_without_storing(pair);
             pass(Record { part: Part::Pairs, key: pair.key, value: pair.value, version: pair.version });
         } else {
             self.pairs.push(pair);
@@ -400,47 +409,47 @@ impl SnapshotDecoder {
         Ok(())
     }
 
-    fn session(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
-        let (id, session) =
-            take_session(self.version, RecordBody(bytes)).ok_or_else(|| self.damaged("malformed session"))?;
+    fn read_session(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+        let (id, session) = decode_session(self.version, RecordBody(bytes))
+            .ok_or_else(|| self.damage_error("malformed session"))?;
         let rises = self.machine.sessions.table.get_max().is_none_or(|(last, _)| *last < id);
-        self.check(rises, "sessions out of order")?;
-        self.check((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;
-        self.check(session.queued <= session.last_used, "session queued after its last use")?;
-        self.check(session.last_used <= self.head.log_time, "session used in the future")?;
+        self.require(rises, "sessions out of order")?;
+        self.require((1..=self.head.applied.index.0).contains(&id.0), "session id out of range")?;
+        self.require(session.queued <= session.last_used, "session queued after its last use")?;
+        self.require(session.last_used <= self.head.log_time, "session used in the future")?;
         self.check_replies(id, &session)?;
         self.machine.sessions.insert(id, session);
         Ok(())
     }
 
-    fn ttl(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
+    fn read_ttl(&mut self, bytes: &[u8]) -> Result<(), RestoreError> {
         let (end, key) =
-            take_life(RecordBody(bytes)).ok_or_else(|| self.damaged("TTL without an expiry time"))?;
+            decode_ttl(RecordBody(bytes)).ok_or_else(|| self.damage_error("TTL without an expiry time"))?;
         let rises = self.ttls.expiries.get_max().is_none_or(|(last, _)| last[..] < *key);
-        self.check(rises, "TTLs out of order")?;
+        self.require(rises, "TTLs out of order")?;
         self.ttls.set(key, Some(end));
         Ok(())
     }
 
     fn check_replies(&self, id: SessionId, session: &Session) -> Result<(), RestoreError> {
-        self.check(session.acked_below > 0, "sequence numbers start at 1")?;
+        self.require(session.acked_below > 0, "sequence numbers start at 1")?;
         let rising = session.replies.is_sorted_by(|one, next| one.sequence < next.sequence);
-        self.check(rising, "replies out of order")?;
+        self.require(rising, "replies out of order")?;
         let window = u64::from(self.head.limits.window);
         let entries = id.0.saturating_add(1)..=self.head.applied.index.0;
         for executed in &session.replies {
             let distance = executed.sequence.checked_sub(session.acked_below);
-            self.check(distance.is_some_and(|distance| distance < window), "reply outside the window")?;
-            self.check(entries.contains(&executed.at.0), "reply index out of range")?;
+            self.require(distance.is_some_and(|distance| distance < window), "reply outside the window")?;
+            self.require(entries.contains(&executed.at.0), "reply index out of range")?;
         }
         Ok(())
     }
 
-    fn check(&self, holds: bool, what: &'static str) -> Result<(), RestoreError> {
-        if holds { Ok(()) } else { Err(self.damaged(what)) }
+    fn require(&self, holds: bool, what: &'static str) -> Result<(), RestoreError> {
+        if holds { Ok(()) } else { Err(self.damage_error(what)) }
     }
 
-    fn damaged(&self, what: &'static str) -> RestoreError {
+    fn damage_error(&self, what: &'static str) -> RestoreError {
         RestoreError::Damaged { at: self.record, what }
     }
 }

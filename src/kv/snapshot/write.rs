@@ -6,7 +6,9 @@ use imbl::ordmap;
 use imbl::shared_ptr::DefaultSharedPtr;
 use raftmap_storage::types::Position;
 
-use super::format::{self, HeadRecord, StoredPair, WITH_TABLES_FLAG, put_life, put_session, put_tables};
+use super::format::{
+    self, HeadRecord, StoredPair, WITH_TABLES_FLAG, encode_session, encode_tables, encode_ttl,
+};
 use crate::kv::command::{LogTime, SessionId};
 use crate::kv::layers::{FrozenTree, Layers, ReadResult};
 use crate::kv::machine::StateMachine;
@@ -50,12 +52,12 @@ impl Image {
     /// Lets go of the frozen tree and the tables, once all are durable. Only
     /// [`into_chunks_without_pairs`](Self::into_chunks_without_pairs) may follow.
     pub(crate) fn release_pairs(&mut self) {
-        self.machine.pairs.layers = Some(Layers::above(Vec::new(), self.applied().index.0));
+        self.machine.pairs.layers = Some(Layers::above_tables(Vec::new(), self.applied().index.0));
     }
 
     /// The leased keys, which the content of a snapshot does not tell from other keys with a TTL.
-    pub(crate) fn leased(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
-        self.machine.leased()
+    pub(crate) fn leased_keys(&self) -> impl Iterator<Item = crate::kv::LeasedKeyExpiry> {
+        self.machine.leased_keys()
     }
 
     /// The content of a snapshot, for [`SnapshotDecoder`](crate::kv::SnapshotDecoder): never empty, in lazily built chunks of at most 64 KiB plus
@@ -66,23 +68,24 @@ impl Image {
 
     /// As [`chunks`](Self::chunks), and releases each page once it is read: the map need not copy that page for a later write.
     pub fn into_chunks(self) -> Chunks {
-        let start = self.head();
-        let scan = self.has_tables().then(|| (Box::new(self.machine.pairs.blocking()), Scan::prefix("")));
+        let start = self.encoded_head();
+        let scan =
+            self.has_tables().then(|| (Box::new(self.machine.pairs.blocking_clone()), Scan::prefix("")));
         Chunks { scan, ..Chunks::new(start, self.machine) }
     }
 
     /// The start of that content: its version and its head, whose length depends on the version alone.
-    pub(crate) fn head(&self) -> Vec<u8> {
+    pub(crate) fn encoded_head(&self) -> Vec<u8> {
         let mut start = vec![self.machine.version];
-        HeadRecord::of(&self.machine).put(self.machine.version, &mut start);
+        HeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
         start
     }
 
     /// The content of a snapshot whose pairs are in tables.
     pub fn into_chunks_without_pairs(mut self) -> Chunks {
         let mut start = vec![WITH_TABLES_FLAG + self.machine.version];
-        HeadRecord::of(&self.machine).put(self.machine.version, &mut start);
-        put_tables(&mut start, self.machine.data_bytes());
+        HeadRecord::from_machine(&self.machine).encode(self.machine.version, &mut start);
+        encode_tables(&mut start, self.machine.data_bytes());
         self.machine.pairs.tree = Tree::default();
         Chunks::new(start, self.machine)
     }
@@ -102,7 +105,7 @@ impl Image {
     pub fn digest_until(&self, is_cancelled: impl Fn() -> bool) -> ReadResult<Option<[u8; 32]>> {
         let mut hasher = blake3::Hasher::new();
         let (mut chunks, mut chunk) = (self.chunks(), Vec::new());
-        while chunks.fill(&mut chunk)? {
+        while chunks.fill_chunk(&mut chunk)? {
             if is_cancelled() {
                 return Ok(None);
             }
@@ -143,7 +146,7 @@ impl Chunks {
     }
 
     /// The next pair of a map with layers.
-    fn next_scanned(&mut self) -> ReadResult<Option<Pair>> {
+    fn next_scanned_pair(&mut self) -> ReadResult<Option<Pair>> {
         if self.scanned.len() == 0
             && let Some((pairs, scan)) = &self.scan
         {
@@ -155,7 +158,7 @@ impl Chunks {
     }
 
     /// Appends the next record, or all that are left of a page if they fit; `false` where there is none.
-    fn put_next(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
+    fn append_next_record(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         if self.read == self.page.records().len()
             && let Some(page) = self.pages.next()
         {
@@ -166,14 +169,14 @@ impl Chunks {
             chunk.extend_from_slice(unread);
             self.read += unread.len();
         } else if let Some(pair) = format::PairRecords(unread).next() {
-            pair.put(chunk);
+            pair.encode(chunk);
             self.read += pair.length();
-        } else if let Some(Pair { key, value, version }) = self.next_scanned()? {
-            StoredPair { key: &key, value: &value, version }.put(chunk);
+        } else if let Some(Pair { key, value, version }) = self.next_scanned_pair()? {
+            StoredPair { key: &key, value: &value, version }.encode(chunk);
         } else if let Some((id, session)) = self.sessions.next() {
-            put_session(chunk, id, &session);
+            encode_session(chunk, id, &session);
         } else if let Some((key, end)) = self.ttls.next() {
-            put_life(chunk, &key, end);
+            encode_ttl(chunk, &key, end);
         } else {
             return Ok(false);
         }
@@ -181,11 +184,12 @@ impl Chunks {
     }
 
     /// Overwrites `chunk` with the next chunk; `false` if there is none.
-    fn fill(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
+    fn fill_chunk(&mut self, chunk: &mut Vec<u8>) -> ReadResult<bool> {
         chunk.clear();
         chunk.append(&mut self.start);
-        while chunk.len() < CHUNK_BYTES && self.put_next(chunk).inspect_err(|_| self.start = chunk.clone())? {
-        }
+        while chunk.len() < CHUNK_BYTES
+            && self.append_next_record(chunk).inspect_err(|_| self.start = chunk.clone())?
+        {}
         Ok(!chunk.is_empty())
     }
 }
@@ -195,6 +199,6 @@ impl Iterator for Chunks {
 
     fn next(&mut self) -> Option<Self::Item> {
         let mut chunk = Vec::with_capacity(CHUNK_BYTES + PAGE_BYTES);
-        self.fill(&mut chunk).map(|is_filled| is_filled.then_some(chunk)).transpose()
+        self.fill_chunk(&mut chunk).map(|is_filled| is_filled.then_some(chunk)).transpose()
     }
 }

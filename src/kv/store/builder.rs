@@ -43,12 +43,12 @@ impl PairStoreBuilder {
         if self.filling.len() + pair.length() > PAGE_BYTES {
             self.end_page();
         }
-        pair.put(&mut self.filling);
-        self.count(pair);
+        pair.encode(&mut self.filling);
+        self.count_without_storing(pair);
     }
 
     /// As [`PairStoreBuilder::push`], for a pair that goes into a table instead.
-    pub(in crate::kv) fn count(&mut self, pair: StoredPair<'_>) {
+    pub(in crate::kv) fn count_without_storing(&mut self, pair: StoredPair<'_>) {
         self.pairs.length += 1;
         self.pairs.bytes += (pair.key.len() + pair.value.len()) as u64;
         self.last_key.clear();
@@ -57,9 +57,9 @@ impl PairStoreBuilder {
 
     fn end_page(&mut self) {
         if !self.filling.is_empty() {
-            let page = StoredPage::copy(&self.filling);
+            let page = StoredPage::from_records(&self.filling);
             let before = self.pages.last().map_or(&[][..], |(_, page)| page.last_key());
-            self.pages.push((separators::between(before, page.first_key()), page));
+            self.pages.push((separators::shortest_between(before, page.first_key()), page));
             self.filling.clear();
         }
     }

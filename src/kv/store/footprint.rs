@@ -88,14 +88,14 @@ impl Operation<'_> {
     }
 
     /// Whether it has the shape with which a lock joins its queue.
-    pub(crate) fn is_lock(&self) -> bool {
+    pub(crate) fn is_lock_request(&self) -> bool {
         let joins = |step: StepRef<'_>| step.verb == StepVerb::Insert && step.value.is_empty();
         matches!(self, Self::Transaction(it) if it.step_count == 1 && it.steps().all(joins))
     }
 
     /// Whether it may put much more into the tree than its own bytes: a copy of a value that a table holds, or a
     /// thousand tombstones.
-    pub(crate) fn is_amplifying(&self) -> bool {
+    pub(crate) fn may_amplify_writes(&self) -> bool {
         match self {
             Self::Command(change) => change.verb == CommandVerb::Append,
             Self::Transaction(transaction) => {
@@ -135,7 +135,7 @@ impl StateMachine {
     ///
     /// # Errors
     /// A table cannot be read.
-    pub fn growth(&self, request: &Request) -> ReadResult<Growth> {
+    pub fn growth_of(&self, request: &Request) -> ReadResult<Growth> {
         let (mut trial, version, mut changed) = (self.pairs.clone(), self.applied.index.next().0, Vec::new());
         let mut observer = |key: &[u8], _: Effect<'_>| changed.push(key.to_vec());
         let mut conditions = Vec::new();
@@ -147,15 +147,20 @@ impl StateMachine {
                     conditions.push(Condition::at(change.key, version));
                     change.verb = CommandVerb::Put;
                 }
-                trial.execute(change, version, &self.limits, &mut observer)?;
+                trial.execute_command(change, version, &self.limits, &mut observer)?;
             }
             Request::Transact { transact, .. } if !self.sessions.has_executed(transact.id) => {
                 let mut steps = transact.transaction.clone();
                 // A transaction outside the limits is aborted, and its conditions may count too many pairs.
                 if steps.check_parts(&self.limits).is_ok() {
                     conditions = std::mem::take(&mut steps.conditions);
-                    let _aborted_adds_nothing =
-                        trial.transact(&steps, version, self.log_time, &self.limits, &mut observer)?;
+                    let _aborted_adds_nothing = trial.transact_on_overlay(
+                        &steps,
+                        version,
+                        self.log_time,
+                        &self.limits,
+                        &mut observer,
+                    )?;
                 }
             }
             Request::Write { .. }
@@ -172,12 +177,12 @@ impl StateMachine {
         }
         let net = trial.footprint().saturating_sub(self.footprint());
         let adds_only_ttls = trial.footprint_without_ttls() <= self.pairs.footprint_without_ttls();
-        let conditions = self.state_of(&conditions)?;
+        let conditions = self.condition_state(&conditions)?;
         Ok(Growth { net, gross: added.max(net), changed, freed, adds_only_ttls, conditions })
     }
 
-    fn state_of(&self, conditions: &[Condition]) -> ReadResult<ConditionState> {
-        if self.pairs.first_unmet(conditions)?.is_none() {
+    fn condition_state(&self, conditions: &[Condition]) -> ReadResult<ConditionState> {
+        if self.pairs.first_unmet_condition(conditions)?.is_none() {
             return Ok(ConditionState::Met);
         }
         for condition in conditions {

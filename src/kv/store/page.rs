@@ -24,32 +24,32 @@ pub(in crate::kv) struct StoredPage(Arc<[u8]>);
 
 impl StoredPage {
     /// Copies pair records, which must be in ascending key order.
-    pub(in crate::kv) fn copy(pairs: &[u8]) -> Self {
+    pub(in crate::kv) fn from_records(pairs: &[u8]) -> Self {
         Self(pairs.into())
     }
 
     /// A page of these pairs, which must be in ascending key order.
-    pub(in crate::kv) fn of(pairs: &[StoredPair<'_>]) -> Self {
+    pub(in crate::kv) fn from_pairs(pairs: &[StoredPair<'_>]) -> Self {
         let mut page: Arc<[u8]> = iter::repeat_n(0, pairs.iter().map(StoredPair::length).sum()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
-            pairs.iter().for_each(|pair| pair.put(&mut room));
+            pairs.iter().for_each(|pair| pair.encode(&mut room));
         }
         Self(page)
     }
 
     /// A page of the records `before`, then `pair`, then the records `after`.
-    fn with(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
+    fn with_pair_between(before: &[u8], pair: StoredPair<'_>, after: &[u8]) -> Self {
         let mut page: Arc<[u8]> = iter::repeat_n(0, before.len() + pair.length() + after.len()).collect();
         if let Some(mut room) = Arc::get_mut(&mut page) {
             room.put_slice(before);
-            pair.put(&mut room);
+            pair.encode(&mut room);
             room.put_slice(after);
         }
         Self(page)
     }
 
     /// A page of these records, then those of `next`.
-    pub(in crate::kv) fn join(&self, next: &Self) -> Self {
+    pub(in crate::kv) fn concat(&self, next: &Self) -> Self {
         Self([self.records(), next.records()].concat().into())
     }
 
@@ -58,23 +58,23 @@ impl StoredPage {
     }
 
     /// The reference count.
-    pub(in crate::kv) fn holders(&self) -> usize {
+    pub(in crate::kv) fn reference_count(&self) -> usize {
         Arc::strong_count(&self.0)
     }
 
     /// The bytes that it has allocated.
-    pub(in crate::kv) fn memory(&self) -> u64 {
+    pub(in crate::kv) fn memory_bytes(&self) -> u64 {
         (self.0.len() + ALLOCATION_BYTES) as u64
     }
 
     /// Whether both are the same allocation.
-    pub(in crate::kv) fn is(&self, other: &Self) -> bool {
+    pub(in crate::kv) fn is_same_allocation(&self, other: &Self) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
 
     /// Reads each cache line; of a long pair only the start, from which the processor reads ahead by itself. The result means
     /// nothing.
-    pub(in crate::kv) fn touch(&self) -> usize {
+    pub(in crate::kv) fn prefetch(&self) -> usize {
         let start = &self.0[..self.0.len().min(PAGE_BYTES)];
         let last = start.last().copied().unwrap_or_default();
         start.iter().step_by(CACHE_LINE_BYTES).fold(last, |sum, byte| sum ^ byte).into()
@@ -95,7 +95,7 @@ impl StoredPage {
     }
 
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<StoredPair<'_>> {
-        PairRecords(&self.0[self.place(key)]).next()
+        PairRecords(&self.0[self.record_range(key)]).next()
     }
 
     /// The value of a pair in this page: shared if it is most of the page, otherwise copied so as not to keep the page alive.
@@ -104,58 +104,59 @@ impl StoredPage {
             return Bytes::copy_from_slice(pair.value);
         }
         let page = Bytes::from_owner(Arc::clone(&self.0));
-        let end = self.place(pair.key).end;
+        let end = self.record_range(pair.key).end;
         page.slice(end - pair.value.len()..end)
     }
 
     /// The records without a copy, for a scan to slice. `None` for the page of a long pair: its key must not keep it alive.
-    pub(in crate::kv) fn shared(&self) -> Option<Bytes> {
+    pub(in crate::kv) fn shared_records(&self) -> Option<Bytes> {
         (self.0.len() <= PAGE_BYTES).then(|| Bytes::from_owner(Arc::clone(&self.0)))
     }
 
     /// Stores a pair, in place if the old value has the same length and the page is not shared. Returns the old value's length,
     /// if any, and the pages split off, which belong after this one.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> (Option<usize>, [Option<Self>; 2]) {
-        let (range, length) = (self.place(pair.key), pair.length());
+        let (range, length) = (self.record_range(pair.key), pair.length());
         let replaced = (pair.value.len() + range.len()).checked_sub(length).filter(|_| !range.is_empty());
         if range.len() == length
             && let Some(page) = Arc::get_mut(&mut self.0)
         {
-            pair.put(&mut &mut page[range]);
+            pair.encode(&mut &mut page[range]);
             return (replaced, [None, None]);
         }
         let (before, after) = (&self.0[..range.start], &self.0[range.end..]);
-        let kept = |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::copy(part) };
+        let kept =
+            |part: &[u8]| if part.len() == self.0.len() { self.clone() } else { Self::from_records(part) };
         let fits = |others: usize| others == 0 || others + length <= PAGE_BYTES;
         // Split at the new pair, so that inserts in ascending order leave full pages untouched.
         let (first, more) = if fits(before.len() + after.len()) {
-            (Self::with(before, pair, after), [None, None])
+            (Self::with_pair_between(before, pair, after), [None, None])
         } else if before.len() <= after.len() && fits(before.len()) {
-            (Self::with(before, pair, &[]), [Some(kept(after)), None])
+            (Self::with_pair_between(before, pair, &[]), [Some(kept(after)), None])
         } else if before.len() > after.len() && fits(after.len()) {
-            (kept(before), [Some(Self::with(&[], pair, after)), None])
+            (kept(before), [Some(Self::with_pair_between(&[], pair, after)), None])
         } else {
-            (kept(before), [Some(Self::with(&[], pair, &[])), Some(kept(after))])
+            (kept(before), [Some(Self::with_pair_between(&[], pair, &[])), Some(kept(after))])
         };
         *self = first;
         (replaced, more)
     }
 
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
-        let range = self.place(key);
+        let range = self.record_range(key);
         if !range.is_empty() {
             self.0 = [&self.0[..range.start], &self.0[range.end..]].concat().into();
         }
     }
 
     /// The records below `first` and those above `last`, unless others lie between them.
-    pub(in crate::kv) fn around(&self, first: &[u8], last: &[u8]) -> Option<(&[u8], &[u8])> {
-        let (before, after) = self.0.split_at(self.place(first).start);
+    pub(in crate::kv) fn records_around(&self, first: &[u8], last: &[u8]) -> Option<(&[u8], &[u8])> {
+        let (before, after) = self.0.split_at(self.record_range(first).start);
         PairRecords(after).next().is_none_or(|next| next.key > last).then_some((before, after))
     }
 
     /// The byte range of the record of `key`; if it is absent, an empty range at the insertion point.
-    fn place(&self, key: &[u8]) -> Range<usize> {
+    fn record_range(&self, key: &[u8]) -> Range<usize> {
         let mut start = 0;
         for pair in self.pairs() {
             let end = start + pair.length();

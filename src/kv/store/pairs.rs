@@ -60,19 +60,19 @@ impl PairStore {
     }
 
     pub(in crate::kv) fn get(&self, key: &[u8]) -> ReadResult<Option<Versioned>> {
-        if let Some(page) = self.tree.page(key) {
+        if let Some(page) = self.tree.page_for(key) {
             // The search and the copy would each wait for their cache misses in turn.
-            std::hint::black_box(page.touch());
+            std::hint::black_box(page.prefetch());
             if let Some(found) = page.get(key) {
                 return Ok(Some(Versioned { value: page.value(found), version: found.version }));
             }
         }
         let Some(layers) = &self.layers else { return Ok(None) };
-        layers.find(key)?.map(|found| found.versioned()).transpose()
+        layers.find(key)?.map(|found| found.read_versioned()).transpose()
     }
 
     /// Executes one change for the entry at index `version`.
-    pub(in crate::kv) fn execute(
+    pub(in crate::kv) fn execute_command(
         &mut self,
         change: CommandRef<'_>,
         version: u64,
@@ -85,25 +85,25 @@ impl PairStore {
         let CommandRef { verb, key, value } = change;
         Ok(match verb {
             CommandVerb::Put => {
-                self.store(key, value, version, observer)?;
-                self.let_live(key, None);
+                self.put_and_notify(key, value, version, observer)?;
+                self.set_expiry(key, None);
                 Reply::Put { version }
             }
             CommandVerb::Append => self.append(key, value, version, limits, observer)?,
-            CommandVerb::Delete => Reply::Delete { existed: self.remove(key, observer)? },
+            CommandVerb::Delete => Reply::Delete { existed: self.delete_and_notify(key, observer)? },
             CommandVerb::CompareAndPut { version: expected } => {
                 let current = self.version(key)?;
                 if current != expected {
                     return Ok(Reply::Mismatch { current });
                 }
-                self.store(key, value, version, observer)?;
-                self.let_live(key, None);
+                self.put_and_notify(key, value, version, observer)?;
+                self.set_expiry(key, None);
                 Reply::Swapped { version }
             }
         })
     }
 
-    pub(in crate::kv) fn store(
+    pub(in crate::kv) fn put_and_notify(
         &mut self,
         key: &[u8],
         value: &[u8],
@@ -116,7 +116,11 @@ impl PairStore {
     }
 
     /// Returns whether the key existed.
-    pub(in crate::kv) fn remove(&mut self, key: &[u8], observer: &mut impl Observer) -> ReadResult<bool> {
+    pub(in crate::kv) fn delete_and_notify(
+        &mut self,
+        key: &[u8],
+        observer: &mut impl Observer,
+    ) -> ReadResult<bool> {
         let existed = self.delete(key)?;
         if existed {
             observer(key, Effect::Removed);
@@ -127,15 +131,15 @@ impl PairStore {
     pub(in crate::kv) fn put(&mut self, key: &[u8], value: &[u8], version: u64) -> ReadResult<()> {
         let pair = StoredPair { key, value, version };
         let replaced = self.tree.put(pair);
-        self.count(pair, replaced).map(drop)
+        self.count_stored_pair(pair, replaced).map(drop)
     }
 
     /// Counts a pair that the tree has stored, in place of a value of its own with the length `replaced`. Returns whether the map
     /// had the key.
     #[inline]
-    fn count(&mut self, pair: StoredPair<'_>, mut replaced: Option<usize>) -> ReadResult<bool> {
+    fn count_stored_pair(&mut self, pair: StoredPair<'_>, mut replaced: Option<usize>) -> ReadResult<bool> {
         if let Some(layers) = &mut self.layers {
-            replaced = layers.stored(pair, replaced)?;
+            replaced = layers.on_pair_stored(pair, replaced)?;
         }
         self.bytes += pair.value.len() as u64;
         match replaced {
@@ -162,14 +166,14 @@ impl PairStore {
             let page = &pairs[next..end];
             if self.tree.put_page(page) {
                 for pair in page {
-                    if self.count(*pair, None)? {
-                        self.let_live(pair.key, None);
+                    if self.count_stored_pair(*pair, None)? {
+                        self.set_expiry(pair.key, None);
                     }
                 }
                 (next, bytes) = (end, 0);
             } else {
                 self.put(first.key, first.value, version)?;
-                self.let_live(first.key, None);
+                self.set_expiry(first.key, None);
                 (next, bytes) = (next + 1, bytes - first.length());
             }
         }
@@ -190,7 +194,7 @@ impl PairStore {
             return Ok(Reply::OutsideLimits(error));
         }
         let value = [&head, tail].concat();
-        self.store(key, &value, version, observer)?;
+        self.put_and_notify(key, &value, version, observer)?;
         Ok(Reply::Append { version, length })
     }
 
@@ -202,13 +206,13 @@ impl PairStore {
         if is_in_tree {
             self.tree.remove(key);
         }
-        self.layers.iter_mut().for_each(|layers| layers.removed(key, is_in_tree.then_some(length)));
-        self.let_live(key, None);
+        self.layers.iter_mut().for_each(|layers| layers.on_pair_removed(key, is_in_tree.then_some(length)));
+        self.set_expiry(key, None);
         Ok(true)
     }
 
     /// Sets the expiry time of an existing key; `None`, the common case, removes its TTL.
-    pub(in crate::kv) fn let_live(&mut self, key: &[u8], end: Option<LogTime>) {
+    pub(in crate::kv) fn set_expiry(&mut self, key: &[u8], end: Option<LogTime>) {
         if end.is_some() || !self.ttls.is_empty() {
             self.ttls.set(key, end);
         }
@@ -222,11 +226,13 @@ impl PairStore {
         observer: &mut impl Observer,
     ) -> ReadResult<()> {
         for _ in 0..most {
-            let Some((_, key)) = self.ttls.next().filter(|(end, _)| *end <= now).cloned() else { break };
+            let Some((_, key)) = self.ttls.earliest_expiry().filter(|(end, _)| *end <= now).cloned() else {
+                break;
+            };
             sometimes!("a key went by itself");
             // The keys of a snapshot's TTLs are not looked up in its tables.
             if !self.delete(&key)? {
-                self.let_live(&key, None);
+                self.set_expiry(&key, None);
             }
             observer(&key, Effect::Expired);
         }

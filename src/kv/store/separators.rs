@@ -26,7 +26,7 @@ pub(super) struct Separators {
 
 /// The head and the tail of what follows the prefix. These pairs compare as their keys do.
 #[inline]
-fn cut(rest: &[u8]) -> (u64, &[u8]) {
+fn split_head_and_tail(rest: &[u8]) -> (u64, &[u8]) {
     match rest.first_chunk() {
         Some(bytes) => (u64::from_be_bytes(*bytes) & !0xFF | HEAD_BYTES as u64, &rest[HEAD_BYTES..]),
         None => {
@@ -36,24 +36,24 @@ fn cut(rest: &[u8]) -> (u64, &[u8]) {
     }
 }
 
-fn common_length(one: &[u8], other: &[u8]) -> usize {
+fn common_prefix_length(one: &[u8], other: &[u8]) -> usize {
     one.iter().zip(other).take_while(|(one, other)| one == other).count()
 }
 
 /// The shortest key that is above `below` and at most `from`.
-pub(super) fn between(below: &[u8], from: &[u8]) -> Key {
-    Key::copy(from.get(..=common_length(below, from)).unwrap_or(from))
+pub(super) fn shortest_between(below: &[u8], from: &[u8]) -> Key {
+    Key::copy(from.get(..=common_prefix_length(below, from)).unwrap_or(from))
 }
 
 impl Separators {
     /// The bytes of its allocations, without those of long keys.
-    pub(super) fn memory(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         size_of_val(&self.tails[..])
     }
 
-    pub(super) fn of(keys: &[Key]) -> Self {
+    pub(super) fn from_keys(keys: &[Key]) -> Self {
         let ends = keys.first().zip(keys.last());
-        let prefix = ends.map(|(first, last)| Key::copy(&first[..common_length(first, last)]));
+        let prefix = ends.map(|(first, last)| Key::copy(&first[..common_prefix_length(first, last)]));
         let (prefix, heads) = (prefix.unwrap_or_default(), [UNUSED_HEAD; BRANCH_CHILDREN_MAX + 1]);
         let mut separators = Self { prefix, length: 0, heads, tails: Vec::new() };
         keys.iter().enumerate().for_each(|(at, key)| separators.insert(at, key));
@@ -72,11 +72,11 @@ impl Separators {
 
     /// How many separators are at most `key`: the index of the child that would hold it.
     #[inline]
-    pub(super) fn place(&self, key: &[u8]) -> usize {
+    pub(super) fn child_index(&self, key: &[u8]) -> usize {
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             return if *key < self.prefix[..] { 0 } else { self.length };
         };
-        let (head, tail) = cut(rest);
+        let (head, tail) = split_head_and_tail(rest);
         // One head of each cache line, then one line. A binary search would wait for each line in turn.
         let line = HEADS_PER_CACHE_LINE
             * (1..BRANCH_CHILDREN_MAX / HEADS_PER_CACHE_LINE)
@@ -92,7 +92,7 @@ impl Separators {
     }
 
     /// Reads each cache line that a search needs. The result means nothing.
-    pub(super) fn touch(&self) -> usize {
+    pub(super) fn prefetch(&self) -> usize {
         let heads = self.heads.iter().step_by(HEADS_PER_CACHE_LINE).fold(0, |sum, head| sum ^ head);
         heads as usize ^ self.prefix.len() ^ self.tails.len()
     }
@@ -101,10 +101,10 @@ impl Separators {
         let Some(rest) = key.strip_prefix(&self.prefix[..]) else {
             let mut keys = self.keys();
             keys.insert(at, key.clone());
-            *self = Self::of(&keys);
+            *self = Self::from_keys(&keys);
             return;
         };
-        let (head, tail) = cut(rest);
+        let (head, tail) = split_head_and_tail(rest);
         self.heads.copy_within(at..self.length, at + 1);
         self.heads[at] = head;
         if !tail.is_empty() || !self.tails.is_empty() {

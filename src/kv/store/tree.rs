@@ -51,30 +51,36 @@ impl RetainedMemory {
     #[inline]
     fn held_bytes(&self, child: &Child) -> u64 {
         match child {
-            Child::Branch(branch) => self.held_of_branch(branch),
-            Child::Page(page) => self.held_of_page(page),
+            Child::Branch(branch) => self.held_branch_bytes(branch),
+            Child::Page(page) => self.held_page_bytes(page),
         }
     }
 
     #[inline]
-    fn held_of_page(&self, page: &StoredPage) -> u64 {
-        let is_held = |root: Arc<Branch>| root.page(page.first_key()).is_some_and(|held| held.is(page));
-        if page.holders() > 1 && self.newest.upgrade().is_some_and(is_held) { page.memory() } else { 0 }
+    fn held_page_bytes(&self, page: &StoredPage) -> u64 {
+        let is_held = |root: Arc<Branch>| {
+            root.page_for(page.first_key()).is_some_and(|held| held.is_same_allocation(page))
+        };
+        if page.reference_count() > 1 && self.newest.upgrade().is_some_and(is_held) {
+            page.memory_bytes()
+        } else {
+            0
+        }
     }
 
     #[inline]
-    fn held_of_branch(&self, branch: &Arc<Branch>) -> u64 {
+    fn held_branch_bytes(&self, branch: &Arc<Branch>) -> u64 {
         // If the snapshot has the branch, any key below it leads there.
         let is_held = |root: Arc<Branch>| {
-            let key = branch.page(&[]).map_or(&[][..], StoredPage::first_key);
-            let mut path = iter::successors(Some(&root), |above| match above.child(key)? {
+            let key = branch.page_for(&[]).map_or(&[][..], StoredPage::first_key);
+            let mut path = iter::successors(Some(&root), |above| match above.child_for(key)? {
                 Child::Branch(below) => Some(below),
                 Child::Page(_) => None,
             });
             path.any(|held| Arc::ptr_eq(held, branch))
         };
         if Arc::strong_count(branch) > 1 && self.newest.upgrade().is_some_and(is_held) {
-            branch.memory()
+            branch.memory_bytes()
         } else {
             0
         }
@@ -104,22 +110,23 @@ impl Default for Tree {
 impl Tree {
     /// Builds a tree from pages in ascending order, each with its separator from the page before.
     pub(in crate::kv) fn build(pages: Vec<(Key, StoredPage)>) -> Self {
-        let mut level = branches(pages.into_iter().map(|(from, page)| (from, Child::Page(page))));
+        let mut level = group_into_branches(pages.into_iter().map(|(from, page)| (from, Child::Page(page))));
         while level.len() > 1 {
-            level = branches(level.into_iter().map(|(from, branch)| (from, Child::Branch(branch))));
+            level =
+                group_into_branches(level.into_iter().map(|(from, branch)| (from, Child::Branch(branch))));
         }
         level.pop().map(|(_, root)| Self { root, retained: RetainedMemory::default() }).unwrap_or_default()
     }
 
     /// The page that would hold `key`.
-    pub(in crate::kv) fn page(&self, key: &[u8]) -> Option<&StoredPage> {
-        self.root.page(key)
+    pub(in crate::kv) fn page_for(&self, key: &[u8]) -> Option<&StoredPage> {
+        self.root.page_for(key)
     }
 
     /// The pair of `key`.
     #[inline]
     pub(in crate::kv) fn get(&self, key: &[u8]) -> Option<Located<'_>> {
-        let page = self.page(key)?;
+        let page = self.page_for(key)?;
         Some((page, page.get(key)?))
     }
 
@@ -143,35 +150,35 @@ impl Tree {
 
     /// Brings the branches and pages of the first [`PREFETCH_KEYS`] keys into the cache, level by level.
     pub(in crate::kv) fn prefetch<'a>(&self, keys: impl Iterator<Item = &'a [u8]>) {
-        let start = |key| Some((key, self.root.child(key)?));
+        let start = |key| Some((key, self.root.child_for(key)?));
         let mut paths: SmallVec<[_; PREFETCH_KEYS]> = keys.take(PREFETCH_KEYS).filter_map(start).collect();
         while let Some((_, Child::Branch(_))) = paths.first() {
-            touch(paths.iter().map(|(_, child)| match child {
-                Child::Branch(branch) => branch.separators.touch() ^ child.holders(),
+            force_reads(paths.iter().map(|(_, child)| match child {
+                Child::Branch(branch) => branch.separators.prefetch() ^ child.reference_count(),
                 Child::Page(_) => 0,
             }));
             for (key, child) in &mut paths {
                 if let Child::Branch(branch) = child {
-                    *child = branch.child(key).unwrap_or(child);
+                    *child = branch.child_for(key).unwrap_or(child);
                 }
             }
         }
-        touch(paths.iter().map(|(_, child)| child.holders()));
-        touch(paths.iter().map(|(_, child)| child.touch_page()));
+        force_reads(paths.iter().map(|(_, child)| child.reference_count()));
+        force_reads(paths.iter().map(|(_, child)| child.prefetch_page()));
     }
 
     /// Stores a pair and returns the old value's length, if any.
     pub(in crate::kv) fn put(&mut self, pair: StoredPair<'_>) -> Option<usize> {
-        let replaced = writable(&mut self.root, &mut self.retained).put(pair, &mut self.retained);
+        let replaced = make_branch_writable(&mut self.root, &mut self.retained).put(pair, &mut self.retained);
         self.split_root_if_wide();
-        self.lower();
+        self.collapse_root();
         replaced
     }
 
     /// Removes `key` if it exists.
     pub(in crate::kv) fn remove(&mut self, key: &[u8]) {
-        writable(&mut self.root, &mut self.retained).remove(key, &mut self.retained);
-        self.lower();
+        make_branch_writable(&mut self.root, &mut self.retained).remove(key, &mut self.retained);
+        self.collapse_root();
     }
 
     fn split_root_if_wide(&mut self) {
@@ -182,7 +189,7 @@ impl Tree {
     }
 
     /// Drops the levels at the top that have a single child.
-    fn lower(&mut self) {
+    fn collapse_root(&mut self) {
         while let [Child::Branch(only)] = &self.root.children[..] {
             self.root = Arc::clone(only);
         }
@@ -192,7 +199,7 @@ impl Tree {
     pub(in crate::kv) fn pages_from(&self, key: &[u8]) -> Pages<'_> {
         let (mut path, mut branch) = (Vec::new(), &self.root);
         loop {
-            let rest = &branch.children[branch.separators.place(key)..];
+            let rest = &branch.children[branch.separators.child_index(key)..];
             let [Child::Branch(below), later @ ..] = rest else {
                 path.push(rest.iter());
                 return Pages { path };
@@ -209,7 +216,7 @@ impl Tree {
     ) -> impl Iterator<Item = &StoredPage> + use<'_> {
         let (mut path, mut branch) = (Vec::new(), &self.root);
         loop {
-            let through = key.and_then(|key| branch.children.get(..=branch.separators.place(key)));
+            let through = key.and_then(|key| branch.children.get(..=branch.separators.child_index(key)));
             let rest = through.unwrap_or(&branch.children);
             let [earlier @ .., Child::Branch(below)] = rest else {
                 path.push(rest.iter());
@@ -236,7 +243,7 @@ impl Tree {
 
     /// The number of branches, each checked against the rules of the tree.
     #[cfg(test)]
-    pub(in crate::kv) fn checked_branches(&self) -> usize {
+    pub(in crate::kv) fn check_and_count_branches(&self) -> usize {
         let (mut level, mut count) = (vec![&self.root], 0);
         while !level.is_empty() {
             count += level.len();
@@ -245,7 +252,7 @@ impl Tree {
                 assert_eq!(branch.separators.keys().len(), branch.children.len().saturating_sub(1));
             }
             let children = level.iter().flat_map(|branch| &branch.children);
-            assert!(children.clone().all(|child| child.fill().0 > 0));
+            assert!(children.clone().all(|child| child.size_and_limit().0 > 0));
             let below = children.clone().filter_map(|child| match child {
                 Child::Branch(branch) => Some(branch),
                 Child::Page(_) => None,
@@ -259,18 +266,18 @@ impl Tree {
 }
 
 /// The branch, copied first if a clone of the tree holds it too.
-fn writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut RetainedMemory) -> &'a mut Branch {
-    retained.bytes += retained.held_of_branch(branch);
+fn make_branch_writable<'a>(branch: &'a mut Arc<Branch>, retained: &mut RetainedMemory) -> &'a mut Branch {
+    retained.bytes += retained.held_branch_bytes(branch);
     Arc::make_mut(branch)
 }
 
 /// Performs the reads behind `values`, although nothing needs them.
-fn touch(values: impl Iterator<Item = usize>) {
+fn force_reads(values: impl Iterator<Item = usize>) {
     black_box(values.fold(0, |sum, value| sum ^ value));
 }
 
 /// Gathers one level into full branches. Each child and each branch comes with its separator from the one before.
-fn branches(mut level: impl Iterator<Item = (Key, Child)>) -> Vec<(Key, Arc<Branch>)> {
+fn group_into_branches(mut level: impl Iterator<Item = (Key, Child)>) -> Vec<(Key, Arc<Branch>)> {
     let next = || {
         let (keys, children): (Vec<_>, _) = level.by_ref().take(BRANCH_CHILDREN_MAX).unzip();
         let (from, separators) = keys.split_first()?;
@@ -281,20 +288,20 @@ fn branches(mut level: impl Iterator<Item = (Key, Child)>) -> Vec<(Key, Arc<Bran
 
 impl Branch {
     fn new(separators: &[Key], children: Vec<Child>) -> Arc<Self> {
-        Arc::new(Self { separators: Separators::of(separators), children })
+        Arc::new(Self { separators: Separators::from_keys(separators), children })
     }
 
     #[inline]
-    fn child(&self, key: &[u8]) -> Option<&Child> {
-        self.children.get(self.separators.place(key))
+    fn child_for(&self, key: &[u8]) -> Option<&Child> {
+        self.children.get(self.separators.child_index(key))
     }
 
     /// The page below this branch that would hold `key`.
     #[inline]
-    fn page(&self, key: &[u8]) -> Option<&StoredPage> {
+    fn page_for(&self, key: &[u8]) -> Option<&StoredPage> {
         let mut branch = self;
         loop {
-            match branch.child(key)? {
+            match branch.child_for(key)? {
                 Child::Branch(below) => branch = below,
                 Child::Page(page) => return Some(page),
             }
@@ -302,16 +309,16 @@ impl Branch {
     }
 
     /// Its approximate size in bytes, without its children's.
-    fn memory(&self) -> u64 {
-        (size_of::<Self>() + size_of_val(&self.children[..]) + self.separators.memory()) as u64
+    fn memory_bytes(&self) -> u64 {
+        (size_of::<Self>() + size_of_val(&self.children[..]) + self.separators.memory_bytes()) as u64
     }
 
     /// Returns the old value's length. The caller splits a branch that has become too wide.
     fn put(&mut self, pair: StoredPair<'_>, retained: &mut RetainedMemory) -> Option<usize> {
-        let at = self.separators.place(pair.key);
+        let at = self.separators.child_index(pair.key);
         let replaced = match self.children.get_mut(at) {
             Some(Child::Branch(below)) => {
-                let below = writable(below, retained);
+                let below = make_branch_writable(below, retained);
                 let replaced = below.put(pair, retained);
                 if below.children.len() > BRANCH_CHILDREN_MAX {
                     let (separator, right) = below.split();
@@ -320,7 +327,7 @@ impl Branch {
                 replaced
             }
             Some(Child::Page(page)) => {
-                let (held, old) = (retained.held_of_page(page), page.records().as_ptr());
+                let (held, old) = (retained.held_page_bytes(page), page.records().as_ptr());
                 let (replaced, more) = page.put(pair);
                 // A pair that goes before or after a full page leaves that page as it is.
                 if held > 0
@@ -332,7 +339,7 @@ impl Branch {
                 }
                 for (at, right) in (at..).zip(more.into_iter().flatten()) {
                     if let Child::Page(left) = &self.children[at] {
-                        let separator = separators::between(left.last_key(), right.first_key());
+                        let separator = separators::shortest_between(left.last_key(), right.first_key());
                         self.insert_after(at, &separator, Child::Page(right));
                     }
                 }
@@ -344,22 +351,22 @@ impl Branch {
             }
         };
         if replaced.is_some_and(|length| length > pair.value.len()) {
-            self.mend(at, retained);
+            self.merge_or_remove_child(at, retained);
         }
         replaced
     }
 
     fn remove(&mut self, key: &[u8], retained: &mut RetainedMemory) {
-        let at = self.separators.place(key);
+        let at = self.separators.child_index(key);
         match self.children.get_mut(at) {
-            Some(Child::Branch(below)) => writable(below, retained).remove(key, retained),
+            Some(Child::Branch(below)) => make_branch_writable(below, retained).remove(key, retained),
             Some(Child::Page(page)) => {
-                retained.bytes += retained.held_of_page(page);
+                retained.bytes += retained.held_page_bytes(page);
                 page.remove(key);
             }
             None => return,
         }
-        self.mend(at, retained);
+        self.merge_or_remove_child(at, retained);
     }
 
     /// Keeps the left half, and returns the right half with the separator between them.
@@ -367,18 +374,18 @@ impl Branch {
         let (keys, half) = (self.separators.keys(), self.children.len() / 2);
         let right = Self::new(&keys[half..], self.children.split_off(half));
         self.children.shrink_to_fit();
-        self.separators = Separators::of(&keys[..half - 1]);
+        self.separators = Separators::from_keys(&keys[..half - 1]);
         (keys[half - 1].clone(), Child::Branch(right))
     }
 
     /// Removes the child at `at` if it has become empty, and merges it with a neighbour if it has become small.
-    fn mend(&mut self, at: usize, retained: &mut RetainedMemory) {
-        let (fill, limit) = self.children[at].fill();
+    fn merge_or_remove_child(&mut self, at: usize, retained: &mut RetainedMemory) {
+        let (fill, limit) = self.children[at].size_and_limit();
         if fill == 0 {
             return self.remove_child(at);
         }
         let fits = |other: usize| {
-            self.children.get(other).is_some_and(|other| fill + other.fill().0 <= limit * 3 / 4)
+            self.children.get(other).is_some_and(|other| fill + other.size_and_limit().0 <= limit * 3 / 4)
         };
         let left = match at.checked_sub(1) {
             _ if fill > limit / 2 => return,
@@ -390,7 +397,7 @@ impl Branch {
         retained.bytes +=
             self.children[left..=left + 1].iter().map(|child| retained.held_bytes(child)).sum::<u64>();
         self.children[left] = match (&self.children[left], &self.children[left + 1]) {
-            (Child::Page(one), Child::Page(next)) => Child::Page(one.join(next)),
+            (Child::Page(one), Child::Page(next)) => Child::Page(one.concat(next)),
             (Child::Branch(one), Child::Branch(next)) => {
                 let keys = [one.separators.keys(), vec![self.separators.key(left)], next.separators.keys()];
                 Child::Branch(Self::new(&keys.concat(), [&one.children[..], &next.children].concat()))
@@ -419,7 +426,7 @@ impl Branch {
 /// An atomic change of a reference count waits for its cache miss alone, so the counts are read first.
 impl Clone for Branch {
     fn clone(&self) -> Self {
-        touch(self.children.iter().map(Child::holders));
+        force_reads(self.children.iter().map(Child::reference_count));
         Self { separators: self.separators.clone(), children: self.children.clone() }
     }
 }
@@ -427,13 +434,13 @@ impl Clone for Branch {
 /// The counts are read first, as for a clone.
 impl Drop for Branch {
     fn drop(&mut self) {
-        touch(self.children.iter().map(Child::holders));
+        force_reads(self.children.iter().map(Child::reference_count));
     }
 }
 
 impl Child {
     /// The size and its limit: in children for a branch, in bytes for a page.
-    fn fill(&self) -> (usize, usize) {
+    fn size_and_limit(&self) -> (usize, usize) {
         match self {
             Self::Branch(branch) => (branch.children.len(), BRANCH_CHILDREN_MAX),
             Self::Page(page) => (page.records().len(), PAGE_BYTES),
@@ -441,17 +448,17 @@ impl Child {
     }
 
     /// The reference count.
-    fn holders(&self) -> usize {
+    fn reference_count(&self) -> usize {
         match self {
             Self::Branch(branch) => Arc::strong_count(branch),
-            Self::Page(page) => page.holders(),
+            Self::Page(page) => page.reference_count(),
         }
     }
 
-    fn touch_page(&self) -> usize {
+    fn prefetch_page(&self) -> usize {
         match self {
             Self::Branch(_) => 0,
-            Self::Page(page) => page.touch(),
+            Self::Page(page) => page.prefetch(),
         }
     }
 }
@@ -469,7 +476,7 @@ impl<'a> Iterator for Pages<'a> {
         loop {
             match self.path.last_mut()?.next() {
                 Some(Child::Branch(branch)) => {
-                    touch(branch.children.iter().map(Child::holders));
+                    force_reads(branch.children.iter().map(Child::reference_count));
                     self.path.push(branch.children.iter());
                 }
                 Some(Child::Page(page)) => return Some(page),
@@ -495,7 +502,7 @@ impl Iterator for IntoPages {
             match self.path.last_mut()?.next() {
                 Some(Child::Branch(branch)) => {
                     let mut branch = Arc::unwrap_or_clone(branch);
-                    touch(branch.children.iter().map(Child::holders));
+                    force_reads(branch.children.iter().map(Child::reference_count));
                     self.path.push(mem::take(&mut branch.children).into_iter());
                 }
                 Some(Child::Page(page)) => return Some(page),

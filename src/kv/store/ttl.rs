@@ -13,7 +13,7 @@ pub(in crate::kv) const EXPIRED_PER_ENTRY: usize = 1;
 pub(in crate::kv) const EXPIRED_PER_TICK: usize = 1_024;
 
 /// The maximum number of expired keys that an entry removes: more than it can give a TTL, so expiry keeps up with any load.
-pub(in crate::kv) fn ended_by(request: &Request) -> usize {
+pub(in crate::kv) fn expiries_allowed_for(request: &Request) -> usize {
     match request {
         Request::Tick => EXPIRED_PER_TICK,
         Request::Transact { transact, .. } => EXPIRED_PER_ENTRY + transact.transaction.steps.len(),
@@ -39,17 +39,17 @@ impl Ttls {
     }
 
     /// The earliest expiry time, with its key.
-    pub(in crate::kv) fn next(&self) -> Option<&(LogTime, Key)> {
+    pub(in crate::kv) fn earliest_expiry(&self) -> Option<&(LogTime, Key)> {
         self.queue.get_min()
     }
 
     /// The keys that have expired by `now`.
-    pub(in crate::kv) fn ended(&self, now: LogTime) -> impl Iterator<Item = &Key> {
+    pub(in crate::kv) fn expired_keys(&self, now: LogTime) -> impl Iterator<Item = &Key> {
         self.queue.iter().take_while(move |(end, _)| *end <= now).map(|(_, key)| key)
     }
 
     /// Counts a key that has a TTL as leased, until its TTL is set again.
-    pub(in crate::kv) fn lease(&mut self, key: &[u8]) {
+    pub(in crate::kv) fn mark_leased(&mut self, key: &[u8]) {
         self.leased.insert(Key::copy(key));
     }
 

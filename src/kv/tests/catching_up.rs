@@ -71,7 +71,7 @@ fn key(number: u64) -> String {
     format!("k{number}")
 }
 
-fn directory(fs: &ModelFs) -> TableDir<ModelFs> {
+fn table_dir(fs: &ModelFs) -> TableDir<ModelFs> {
     TableDir::new(fs.clone(), Path::new("/data"), DiskId([1; 16]), BlockCache::new(0)).with_block_bytes(96)
 }
 
@@ -101,13 +101,13 @@ impl CommittedLog {
 }
 
 impl Snapshot {
-    fn map_on(&self, tables: Vec<Table>) -> StateMachine {
+    fn restore_on_tables(&self, tables: Vec<Table>) -> StateMachine {
         if self.index == 0 {
             return StateMachine::new(SMALL_LIMITS);
         }
         let mut restore = SnapshotDecoder::for_tables();
         restore.feed(&self.content).unwrap();
-        restore.finish_on(tables).unwrap().blocking()
+        restore.finish_on_tables(tables).unwrap().blocking_clone()
     }
 }
 
@@ -119,8 +119,8 @@ impl Member {
     }
 
     fn start(fs: ModelFs, recorded: Snapshot) -> Self {
-        let dir = directory(&fs);
-        let map = recorded.map_on(dir.recover(recorded.index).unwrap());
+        let dir = table_dir(&fs);
+        let map = recorded.restore_on_tables(dir.recover(recorded.index).unwrap());
         Self {
             fs,
             dir,
@@ -147,7 +147,7 @@ impl Member {
     fn advance_snapshot(&mut self) {
         let Some(image) = self.flush.take() else {
             self.map.freeze();
-            self.map = self.map.blocking();
+            self.map = self.map.blocking_clone();
             self.flush = Some(self.map.image()).filter(|image| image.frozen().is_some());
             return;
         };
@@ -211,7 +211,7 @@ impl Member {
 
     fn install(&mut self, tally: &mut StepCounts) {
         let Some(snapshot) = self.arrived.take().filter(|it| it.index > self.applied()) else { return };
-        self.map = snapshot.map_on(self.dir.open_cover(snapshot.index).unwrap());
+        self.map = snapshot.restore_on_tables(self.dir.open_cover(snapshot.index).unwrap());
         tally.installs_of_changes += u32::from(self.map.tables().len() > 1);
         self.latest = snapshot;
     }
@@ -220,12 +220,12 @@ impl Member {
     fn cut_power(&mut self, mut photos: Vec<(u64, ModelFs)>, random: &mut Random) {
         let (_, disk) = photos.swap_remove(random.below(photos.len() as u64) as usize);
         if random.one_in(2) {
-            directory(&disk).unlink_obsolete(self.recorded.index, true).unwrap();
+            table_dir(&disk).unlink_obsolete(self.recorded.index, true).unwrap();
         }
         *self = Self::start(disk.cut(Cut::Some(random.next_u64())), self.recorded.clone());
     }
 
-    fn check(&self, history: &CommittedLog, random: &mut Random) {
+    fn assert_equals_plain_map(&self, history: &CommittedLog, random: &mut Random) {
         let (index, key) = (self.applied(), key(random.below(KEYS)));
         let plain = &history.states[index as usize];
         let pairs = self.map.scan(&Scan::prefix("")).unwrap().pairs.into_iter();
@@ -243,7 +243,7 @@ impl Member {
     }
 }
 
-fn play(seed: u64) {
+fn run_seed(seed: u64) {
     let (mut random, mut history, mut tally) =
         (Random::new(seed), CommittedLog::new(), StepCounts::default());
     let mut members = [(); 3].map(|()| Member::on_new_disk());
@@ -271,7 +271,7 @@ fn play(seed: u64) {
         if !photos.is_empty() && random.one_in(if photos.len() > 1 { 6 } else { 60 }) {
             member.cut_power(photos, &mut random);
         }
-        member.check(&history, &mut random);
+        member.assert_equals_plain_map(&history, &mut random);
     }
     assert!(tally.merges > 0, "never met: {tally:?}");
     println!("seed {seed}: {tally:?}");
@@ -280,5 +280,5 @@ fn play(seed: u64) {
 #[test]
 fn members_that_merge_crash_and_catch_up_agree_with_a_plain_map() {
     let seeds = std::env::var("RAFTMAP_SEEDS").map_or(12, |seeds| seeds.parse().unwrap());
-    for_each_seed("members_that_merge_crash_and_catch_up", 0..seeds, play);
+    for_each_seed("members_that_merge_crash_and_catch_up", 0..seeds, run_seed);
 }

@@ -12,7 +12,7 @@ macro_rules! one_of_each {
 }
 
 /// Alice's commands in [`log_with_every_record_kind`], from sequence number 2 on.
-fn commands() -> Vec<Command> {
+fn commands_with_every_reply() -> Vec<Command> {
     let (long, longer) = ("v".repeat(33), "k".repeat(9));
     vec![
         put("a", "x"),
@@ -29,20 +29,20 @@ fn commands() -> Vec<Command> {
 }
 
 /// A state with pairs, an idle session, a session with a gap in its replies, and every kind of reply.
-fn varied() -> Log {
+fn log_with_every_record_kind() -> Log {
     let mut log = Log::new(Limits { window: 16, ..SMALL_LIMITS });
-    log.open(10, BOB);
-    let session = log.open(20, ALICE);
-    for (sequence, command) in (2..).zip(commands()) {
-        log.run(500, session, (sequence, 1), command);
+    log.open_session(10, BOB);
+    let session = log.open_session(20, ALICE);
+    for (sequence, command) in (2..).zip(commands_with_every_reply()) {
+        log.write(500, session, (sequence, 1), command);
     }
-    log.run(600, session, (14, 3), put("d", "late"));
+    log.write(600, session, (14, 3), put("d", "late"));
     // The first pass over the expiry queue requeues Alice's session under its last use.
     log.apply(1_009, Request::Tick);
     log
 }
 
-fn damaged(result: Result<StateMachine, RestoreError>) -> &'static str {
+fn damage_reason(result: Result<StateMachine, RestoreError>) -> &'static str {
     match result {
         Err(RestoreError::Damaged { what, .. }) => what,
         other => panic!("not found damaged: {other:?}"),
@@ -66,16 +66,16 @@ fn every_command_reply_round_trips_through_the_session_cache() {
     };
     for reply in replies {
         let kept = CachedReply::from(reply);
-        assert!(kept.is_known(1));
-        assert_eq!((kept.reply(), kept.transacted()), (Some(reply), None));
+        assert!(kept.is_valid_in_format(1));
+        assert_eq!((kept.to_reply(), kept.to_transaction_result()), (Some(reply), None));
     }
 }
 
 #[test]
 fn snapshot_content_matches_its_golden_bytes() {
     let mut log = Log::new(SMALL_LIMITS);
-    let session = log.open(256, ALICE);
-    log.run(513, session, (2, 1), append("key", "v1"));
+    let session = log.open_session(256, ALICE);
+    log.write(513, session, (2, 1), append("key", "v1"));
     #[rustfmt::skip]
     let expected: &[&[u8]] = &[
         &[1],                               // version
@@ -103,48 +103,48 @@ fn snapshot_content_matches_its_golden_bytes() {
         &[2, 0, 0, 0, 0, 0, 0, 0],          // version
         &[2, 0, 0, 0, 0, 0, 0, 0],          // length
     ];
-    assert_eq!(whole(&log.map.image()), expected.concat());
+    assert_eq!(snapshot_bytes(&log.map.image()), expected.concat());
     let digest: String = log.map.digest().unwrap().iter().map(|byte| format!("{byte:02x}")).collect();
     assert_eq!(digest, blake3::hash(&expected.concat()).to_hex().as_str());
 }
 
 #[test]
 fn a_snapshot_restores_the_same_state_for_any_chunk_size() {
-    let log = varied();
-    let content = whole(&log.map.image());
+    let log = log_with_every_record_kind();
+    let content = snapshot_bytes(&log.map.image());
     for piece in [1, 2, 3, 7, 64, content.len()] {
-        let restored = restore(&content, piece).unwrap();
-        assert_eq!(whole(&restored.image()), content, "{piece}");
+        let restored = restore_in_chunks(&content, piece).unwrap();
+        assert_eq!(snapshot_bytes(&restored.image()), content, "{piece}");
         assert_eq!(restored.applied(), log.map.applied());
         assert_eq!(restored.log_time(), log.map.log_time());
         assert_eq!(restored.limits(), log.map.limits());
         assert_eq!(restored.data_bytes(), log.map.data_bytes());
         assert_eq!(restored.replies_len(), log.map.replies_len());
-        assert_eq!(restored.next_expiry(), log.map.next_expiry());
+        assert_eq!(restored.next_session_expiry(), log.map.next_session_expiry());
     }
 }
 
 #[test]
 fn an_empty_map_round_trips_through_a_snapshot() {
     let map = StateMachine::new(Limits::default());
-    let restored = restore(&whole(&map.image()), 9).unwrap();
+    let restored = restore_in_chunks(&snapshot_bytes(&map.image()), 9).unwrap();
     assert_eq!((restored.applied(), restored.digest().unwrap()), (Position::ZERO, map.digest().unwrap()));
 }
 
 #[test]
 fn retried_writes_get_the_same_outcomes_after_a_snapshot_restore() {
-    let mut log = varied();
-    let mut restored = Log { map: restore(&whole(&log.map.image()), 50).unwrap() };
+    let mut log = log_with_every_record_kind();
+    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.image()), 50).unwrap() };
     let session = SessionId(2);
-    let asked = [vec![append("c", "!")], commands()].concat();
+    let asked = [vec![append("c", "!")], commands_with_every_reply()].concat();
     for sequence in 1..=20 {
         let command = match sequence {
             14 => put("d", "late"),
             _ => asked.get(sequence - 1).cloned().unwrap_or_else(|| append("c", "!")),
         };
         let numbers = (sequence as u64, 3);
-        let expected = log.run(1_100, session, numbers, command.clone());
-        assert_eq!(restored.run(1_100, session, numbers, command), expected, "{sequence}");
+        let expected = log.write(1_100, session, numbers, command.clone());
+        assert_eq!(restored.write(1_100, session, numbers, command), expected, "{sequence}");
     }
     assert_eq!(restored.map.digest().unwrap(), log.map.digest().unwrap());
 }
@@ -154,12 +154,12 @@ fn retried_writes_get_the_same_outcomes_after_a_snapshot_restore() {
 #[test]
 fn the_session_expiry_queue_round_trips_through_a_snapshot() {
     let mut log = Log::new(Limits { sessions: 200, ..SMALL_LIMITS });
-    let sessions: Vec<_> = (0..150).map(|_| log.open(0, ALICE)).collect();
+    let sessions: Vec<_> = (0..150).map(|_| log.open_session(0, ALICE)).collect();
     for session in &sessions[..100] {
-        log.run(600, *session, (1, 1), put("a", "x"));
+        log.write(600, *session, (1, 1), put("a", "x"));
     }
     log.apply(1_000, Request::Tick);
-    let mut restored = Log { map: restore(&whole(&log.map.image()), 1_000).unwrap() };
+    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.image()), 1_000).unwrap() };
     for at in [1_000, 1_000, 1_000, 1_600, 1_600] {
         log.apply(at, Request::Tick);
         restored.apply(at, Request::Tick);
@@ -173,7 +173,7 @@ fn the_session_expiry_queue_round_trips_through_a_snapshot() {
 fn the_digest_depends_on_the_state_and_not_on_the_order_of_writes() {
     let mut one = Log::new(SMALL_LIMITS);
     let mut other = Log::new(SMALL_LIMITS);
-    let (first, second) = (one.open(0, ALICE), other.open(0, ALICE));
+    let (first, second) = (one.open_session(0, ALICE), other.open_session(0, ALICE));
     assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
     let keys: Vec<String> = (0..500).map(|number| format!("k{number}")).collect();
     for key in &keys {
@@ -184,23 +184,23 @@ fn the_digest_depends_on_the_state_and_not_on_the_order_of_writes() {
         other.map.pairs.put(b"passing", b"v", 1).unwrap();
     }
     assert_ne!(one.map.digest().unwrap(), other.map.digest().unwrap());
-    one.run(0, first, (1, 1), delete("passing"));
-    other.run(0, second, (1, 1), delete("passing"));
+    one.write(0, first, (1, 1), delete("passing"));
+    other.write(0, second, (1, 1), delete("passing"));
     assert_ne!(one.map.digest().unwrap(), other.map.digest().unwrap()); // the replies differ: only one of them was there
-    one.run(0, first, (2, 2), put("a", "x"));
-    other.run(0, second, (2, 2), put("a", "x"));
+    one.write(0, first, (2, 2), put("a", "x"));
+    other.write(0, second, (2, 2), put("a", "x"));
     assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
 }
 
 #[test]
 fn a_point_in_time_image_is_unchanged_by_later_writes_to_the_map() {
-    let mut log = varied();
+    let mut log = log_with_every_record_kind();
     let image = log.map.image();
-    let (content, digest) = (whole(&image), image.digest().unwrap());
-    log.run(1_100, SessionId(2), (14, 14), delete("d"));
-    log.run(1_100, SessionId(2), (15, 15), put("d", "newer"));
-    log.close(1_100, ALICE, SessionId(2));
-    assert_eq!((whole(&image), image.digest().unwrap()), (content, digest));
+    let (content, digest) = (snapshot_bytes(&image), image.digest().unwrap());
+    log.write(1_100, SessionId(2), (14, 14), delete("d"));
+    log.write(1_100, SessionId(2), (15, 15), put("d", "newer"));
+    log.close_session(1_100, ALICE, SessionId(2));
+    assert_eq!((snapshot_bytes(&image), image.digest().unwrap()), (content, digest));
     assert_ne!(log.map.digest().unwrap(), digest);
     assert_eq!(image.applied().index.next().next().next(), log.map.applied().index);
 }
@@ -217,9 +217,12 @@ fn the_map_its_image_and_the_snapshot_decoder_are_send_and_sync() {
 fn snapshot_chunks_are_bounded_in_size() {
     let mut log = Log::new(Limits::default());
     for number in 0..40_u8 {
-        log.once(Command::Put { key: Bytes::from(vec![number]), value: Bytes::from(vec![number; 10_000]) });
+        log.write_in_new_session(Command::Put {
+            key: Bytes::from(vec![number]),
+            value: Bytes::from(vec![number; 10_000]),
+        });
     }
-    log.once(Command::Put { key: bytes("big"), value: Bytes::from(vec![7; 1024 * 1024]) });
+    log.write_in_new_session(Command::Put { key: bytes("big"), value: Bytes::from(vec![7; 1024 * 1024]) });
     let image = log.map.image();
     let lengths: Vec<usize> = image.chunks().map(Result::unwrap).map(|chunk| chunk.len()).collect();
     let (big, rest): (Vec<usize>, Vec<usize>) = lengths.iter().partition(|length| **length > 1024 * 1024);
@@ -227,24 +230,27 @@ fn snapshot_chunks_are_bounded_in_size() {
     assert!(big[0] < 64 * 1024 + 1024 * 1024 + 64);
     assert!(rest.iter().all(|length| *length < 64 * 1024 + 10_064), "{lengths:?}");
     assert!(lengths.len() >= 6, "{lengths:?}");
-    assert_eq!(restore(&whole(&image), 4_096).unwrap().digest().unwrap(), log.map.digest().unwrap());
+    assert_eq!(
+        restore_in_chunks(&snapshot_bytes(&image), 4_096).unwrap().digest().unwrap(),
+        log.map.digest().unwrap()
+    );
 }
 
 #[test]
 fn snapshot_content_truncated_at_any_byte_is_rejected_as_incomplete() {
-    let content = whole(&varied().map.image());
+    let content = snapshot_bytes(&log_with_every_record_kind().map.image());
     for cut in 0..content.len() {
-        let result = restore(&content[..cut], 64);
+        let result = restore_in_chunks(&content[..cut], 64);
         assert_eq!(result.err(), Some(RestoreError::Incomplete { at: cut as u64 }));
     }
 }
 
 #[test]
 fn snapshot_content_with_trailing_bytes_is_rejected() {
-    let mut content = whole(&varied().map.image());
+    let mut content = snapshot_bytes(&log_with_every_record_kind().map.image());
     content.push(0);
     for piece in [1, content.len()] {
-        assert_eq!(damaged(restore(&content, piece)), "bytes after the last record");
+        assert_eq!(damage_reason(restore_in_chunks(&content, piece)), "bytes after the last record");
     }
 }
 
@@ -252,13 +258,13 @@ fn snapshot_content_with_trailing_bytes_is_rejected() {
 /// differently.
 #[test]
 fn snapshot_content_with_a_flipped_bit_is_rejected_or_reencodes_to_the_same_bytes() {
-    let content = whole(&varied().map.image());
+    let content = snapshot_bytes(&log_with_every_record_kind().map.image());
     let mut refused = 0;
     for bit in 0..content.len() * 8 {
         let mut flipped = content.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        match restore(&flipped, 100) {
-            Ok(map) => assert!(whole(&map.image()) == flipped, "bit {bit} was overlooked"),
+        match restore_in_chunks(&flipped, 100) {
+            Ok(map) => assert!(snapshot_bytes(&map.image()) == flipped, "bit {bit} was overlooked"),
             Err(_) => refused += 1,
         }
     }
@@ -267,7 +273,7 @@ fn snapshot_content_with_a_flipped_bit_is_rejected_or_reencodes_to_the_same_byte
 
 #[test]
 fn snapshot_content_of_a_newer_format_is_rejected_with_both_version_numbers() {
-    let error = restore(&[3, 0, 0], 1).unwrap_err();
+    let error = restore_in_chunks(&[3, 0, 0], 1).unwrap_err();
     assert_eq!(error, RestoreError::Version { found: 3 });
     assert_eq!(
         error.to_string(),
@@ -277,7 +283,7 @@ fn snapshot_content_of_a_newer_format_is_rejected_with_both_version_numbers() {
 
 #[test]
 fn the_snapshot_decoder_repeats_its_first_error_on_every_later_call() {
-    let content = whole(&varied().map.image());
+    let content = snapshot_bytes(&log_with_every_record_kind().map.image());
     let mut restore = SnapshotDecoder::new();
     assert_eq!(restore.feed(&[9]), Err(RestoreError::Version { found: 9 }));
     assert_eq!(restore.feed(&content), Err(RestoreError::Version { found: 9 }));
@@ -288,13 +294,13 @@ fn the_snapshot_decoder_repeats_its_first_error_on_every_later_call() {
 #[test]
 fn invalid_snapshot_content_is_rejected_with_the_name_of_the_failed_check() {
     let mut log = Log::new(SMALL_LIMITS);
-    let session = log.open(256, ALICE);
-    log.run(513, session, (2, 1), append("key", "v1"));
-    let content = whole(&log.map.image());
+    let session = log.open_session(256, ALICE);
+    log.write(513, session, (2, 1), append("key", "v1"));
+    let content = snapshot_bytes(&log.map.image());
     let check = |position: usize, byte: u8, expected: &str| {
         let mut broken = content.clone();
         broken[position] = byte;
-        assert_eq!(damaged(restore(&broken, 1_000)), expected, "byte {position}");
+        assert_eq!(damage_reason(restore_in_chunks(&broken, 1_000)), expected, "byte {position}");
     };
     check(1, 2, "unexpected record kind");
     check(1, 77, "unexpected record kind");
@@ -331,31 +337,31 @@ fn invalid_snapshot_content_is_rejected_with_the_name_of_the_failed_check() {
 #[test]
 fn snapshot_records_out_of_order_are_rejected() {
     let mut log = Log::new(SMALL_LIMITS);
-    let (one, two) = (log.open(0, ALICE), log.open(0, ALICE));
-    log.run(0, one, (1, 1), put("a", "x"));
-    log.run(0, two, (1, 1), put("b", "x"));
-    log.run(0, two, (2, 1), delete("c"));
-    let content = whole(&log.map.image());
+    let (one, two) = (log.open_session(0, ALICE), log.open_session(0, ALICE));
+    log.write(0, one, (1, 1), put("a", "x"));
+    log.write(0, two, (1, 1), put("b", "x"));
+    log.write(0, two, (2, 1), delete("c"));
+    let content = snapshot_bytes(&log.map.image());
     let (head, pair, session, reply) = (70, 5 + 12 + 2, 5 + 48 + 33, 33);
     let swapped = |at: usize, first: usize, second: usize| {
         let (before, rest) = content.split_at(at);
         let (one, rest) = rest.split_at(first);
         let (two, rest) = rest.split_at(second);
-        restore(&[before, two, one, rest].concat(), 1_000)
+        restore_in_chunks(&[before, two, one, rest].concat(), 1_000)
     };
-    assert_eq!(damaged(swapped(head, pair, pair)), "keys out of order");
-    assert_eq!(damaged(swapped(head + 2 * pair, session, session + reply)), "sessions out of order");
+    assert_eq!(damage_reason(swapped(head, pair, pair)), "keys out of order");
+    assert_eq!(damage_reason(swapped(head + 2 * pair, session, session + reply)), "sessions out of order");
     let replies = content.len() - 2 * reply;
-    assert_eq!(damaged(swapped(replies, reply, reply)), "replies out of order");
+    assert_eq!(damage_reason(swapped(replies, reply, reply)), "replies out of order");
     let twice = [&content[..head + pair], &content[head..head + pair], &content[head + 2 * pair..]].concat();
-    assert_eq!(damaged(restore(&twice, 1_000)), "keys out of order");
+    assert_eq!(damage_reason(restore_in_chunks(&twice, 1_000)), "keys out of order");
 }
 
 #[test]
 fn an_oversized_snapshot_record_is_rejected_before_its_body_arrives() {
     let mut log = Log::new(SMALL_LIMITS);
-    log.once(put("a", "x"));
-    let content = whole(&log.map.image());
+    log.write_in_new_session(put("a", "x"));
+    let content = snapshot_bytes(&log.map.image());
     let mut restore = SnapshotDecoder::new();
     restore.feed(&content[..71]).unwrap();
     let error = RestoreError::Damaged { at: 70, what: "length over the limits" };

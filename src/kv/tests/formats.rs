@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 use super::*;
 use crate::codec;
 
-fn check<T>(value: T, expected: &str)
+fn assert_golden_bytes<T>(value: T, expected: &str)
 where
     T: Serialize + for<'de> Deserialize<'de> + PartialEq + std::fmt::Debug,
 {
@@ -19,7 +19,7 @@ fn proposal(request: Request) -> Proposal {
     Proposal { at: LogTime(1_000), request }
 }
 
-fn request(command: Command) -> Proposal {
+fn write_proposal(command: Command) -> Proposal {
     let (owner, session) = (Owner([0xA1; 16]), SessionId(300));
     proposal(Request::Write {
         owner,
@@ -33,22 +33,28 @@ const OWNER: &str = "a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1a1";
 fn proposals_match_their_golden_bytes() {
     let (owner, session) = (Owner([0xA1; 16]), SessionId(300));
     // Log time 1000, the request's number, its fields.
-    check(proposal(Request::Open { owner }), &format!("fbe803 00 {OWNER}"));
-    check(proposal(Request::Close { owner, session }), &format!("fbe803 01 {OWNER} fb2c01"));
-    check(proposal(Request::Tick), "fbe803 03");
+    assert_golden_bytes(proposal(Request::Open { owner }), &format!("fbe803 00 {OWNER}"));
+    assert_golden_bytes(proposal(Request::Close { owner, session }), &format!("fbe803 01 {OWNER} fb2c01"));
+    assert_golden_bytes(proposal(Request::Tick), "fbe803 03");
     // Owner, session 300, sequence 7, acknowledged below 5, the command's number, its fields.
     let execute = format!("fbe803 02 {OWNER} fb2c01 07 05");
-    check(request(put("key", "v1")), &format!("{execute} 00 03 6b6579 02 7631"));
-    check(request(append("key", "")), &format!("{execute} 01 03 6b6579 00"));
-    check(request(delete("key")), &format!("{execute} 02 03 6b6579"));
-    check(request(compare_and_put("key", 65_536, "v")), &format!("{execute} 03 03 6b6579 fc00000100 01 76"));
+    assert_golden_bytes(write_proposal(put("key", "v1")), &format!("{execute} 00 03 6b6579 02 7631"));
+    assert_golden_bytes(write_proposal(append("key", "")), &format!("{execute} 01 03 6b6579 00"));
+    assert_golden_bytes(write_proposal(delete("key")), &format!("{execute} 02 03 6b6579"));
+    assert_golden_bytes(
+        write_proposal(compare_and_put("key", 65_536, "v")),
+        &format!("{execute} 03 03 6b6579 fc00000100 01 76"),
+    );
 }
 
 #[test]
 fn transaction_proposals_match_their_golden_bytes() {
     let check = |transaction: Transaction, expected: &str| {
         let begin = format!("fbe803 04 {OWNER} fb2c01 07 05");
-        check(proposal(transact(SessionId(300), (7, 5), transaction)), &format!("{begin} {expected}"));
+        assert_golden_bytes(
+            proposal(transact(SessionId(300), (7, 5), transaction)),
+            &format!("{begin} {expected}"),
+        );
     };
     check(Transaction::new(), "00 00");
     let asked = Transaction::new().when(Condition::at("a", 300)).when(Condition::present("a"));
@@ -87,40 +93,40 @@ fn encoded_limits_match_their_golden_bytes() {
 
 #[test]
 fn request_outcomes_match_their_golden_bytes() {
-    check(Outcome::Opened { session: SessionId(9) }, "00 09");
-    check(Outcome::TableFull, "01");
-    check(Outcome::Closed, "02");
-    check(executed(9, Reply::Put { version: 9 }), "03 09 00 09");
-    check(duplicate(9, Reply::Append { version: 9, length: 4 }), "04 09 01 09 04");
-    check(Outcome::Ticked, "05");
-    check(executed(9, Reply::Delete { existed: true }), "03 09 02 01");
-    check(executed(9, Reply::Swapped { version: 9 }), "03 09 03 09");
-    check(executed(9, Reply::Mismatch { current: 0 }), "03 09 04 00");
-    check(executed(9, Reply::OutsideLimits(LimitError::KeyEmpty)), "03 09 05 00");
+    assert_golden_bytes(Outcome::Opened { session: SessionId(9) }, "00 09");
+    assert_golden_bytes(Outcome::TableFull, "01");
+    assert_golden_bytes(Outcome::Closed, "02");
+    assert_golden_bytes(executed(9, Reply::Put { version: 9 }), "03 09 00 09");
+    assert_golden_bytes(duplicate(9, Reply::Append { version: 9, length: 4 }), "04 09 01 09 04");
+    assert_golden_bytes(Outcome::Ticked, "05");
+    assert_golden_bytes(executed(9, Reply::Delete { existed: true }), "03 09 02 01");
+    assert_golden_bytes(executed(9, Reply::Swapped { version: 9 }), "03 09 03 09");
+    assert_golden_bytes(executed(9, Reply::Mismatch { current: 0 }), "03 09 04 00");
+    assert_golden_bytes(executed(9, Reply::OutsideLimits(LimitError::KeyEmpty)), "03 09 05 00");
     let long = LimitError::KeyTooLong { length: 9, limit: 8 };
-    check(executed(9, Reply::OutsideLimits(long)), "03 09 05 01 09 08");
+    assert_golden_bytes(executed(9, Reply::OutsideLimits(long)), "03 09 05 01 09 08");
     let long = LimitError::ValueTooLong { length: 9, limit: 8 };
-    check(executed(9, Reply::OutsideLimits(long)), "03 09 05 02 09 08");
-    check(refused(SessionError::BelowAcknowledged { acked_below: 3 }), "06 00 03");
-    check(refused(SessionError::SessionExpired), "06 01");
-    check(refused(SessionError::NotOwner), "06 02");
-    check(refused(SessionError::WindowExceeded { below: 5 }), "06 03 05");
+    assert_golden_bytes(executed(9, Reply::OutsideLimits(long)), "03 09 05 02 09 08");
+    assert_golden_bytes(refused(SessionError::BelowAcknowledged { acked_below: 3 }), "06 00 03");
+    assert_golden_bytes(refused(SessionError::SessionExpired), "06 01");
+    assert_golden_bytes(refused(SessionError::NotOwner), "06 02");
+    assert_golden_bytes(refused(SessionError::WindowExceeded { below: 5 }), "06 03 05");
     let transacted = |result| Outcome::Transacted { at: Index(9), result };
-    check(transacted(Ok(Transacted::Done { version: 9, number: -1 })), "07 09 00 00 09 01");
-    check(transacted(Ok(Transacted::Unmet { condition: 1, current: 7 })), "07 09 00 01 01 07");
-    check(transacted(Err(Aborted { step: 1, why: AbortReason::Overflow })), "07 09 01 01 01");
+    assert_golden_bytes(transacted(Ok(Transacted::Done { version: 9, number: -1 })), "07 09 00 00 09 01");
+    assert_golden_bytes(transacted(Ok(Transacted::Unmet { condition: 1, current: 7 })), "07 09 00 01 01 07");
+    assert_golden_bytes(transacted(Err(Aborted { step: 1, why: AbortReason::Overflow })), "07 09 01 01 01");
 }
 
 #[test]
 fn scans_and_pages_match_their_golden_bytes() {
-    check(Scan { keys: Keys::Prefix(bytes("a")), after: None, limit: 9 }, "00 01 61 00 09");
+    assert_golden_bytes(Scan { keys: Keys::Prefix(bytes("a")), after: None, limit: 9 }, "00 01 61 00 09");
     let keys = Keys::Range { start: bytes("a"), end: Some(bytes("b")) };
-    check(Scan { keys, after: Some(bytes("aa")), limit: 9 }, "01 01 61 01 01 62 01 02 6161 09");
+    assert_golden_bytes(Scan { keys, after: Some(bytes("aa")), limit: 9 }, "01 01 61 01 01 62 01 02 6161 09");
     let keys = Keys::Range { start: Bytes::new(), end: None };
-    check(Scan { keys, after: None, limit: 9 }, "01 00 00 00 09");
+    assert_golden_bytes(Scan { keys, after: None, limit: 9 }, "01 00 00 00 09");
     let pair = Pair { key: bytes("a"), value: bytes("xy"), version: 3 };
-    check(Page { pairs: vec![pair], more: true }, "01 01 61 02 7879 03 01");
-    check(Versioned { value: bytes("xy"), version: 3 }, "02 7879 03");
+    assert_golden_bytes(Page { pairs: vec![pair], more: true }, "01 01 61 02 7879 03 01");
+    assert_golden_bytes(Versioned { value: bytes("xy"), version: 3 }, "02 7879 03");
 }
 
 #[test]
@@ -172,7 +178,7 @@ fn the_largest_scan_pages_fit_their_encoded_size_limit() {
 #[test]
 fn damaged_proposals_are_refused_or_harmless() {
     let mut out = Vec::new();
-    request(compare_and_put("key", 3, "value")).encode_into(&mut out, &SMALL_LIMITS).unwrap();
+    write_proposal(compare_and_put("key", 3, "value")).encode_into(&mut out, &SMALL_LIMITS).unwrap();
     for cut in 0..out.len() {
         assert!(Proposal::decode(&out[..cut], &SMALL_LIMITS).is_err(), "{cut}");
     }
@@ -185,8 +191,8 @@ fn damaged_proposals_are_refused_or_harmless() {
         flipped[bit / 8] ^= 1 << (bit % 8);
         if let Ok(proposal) = Proposal::decode(&flipped, &SMALL_LIMITS) {
             let mut log = Log::new(SMALL_LIMITS);
-            log.open(0, ALICE);
-            log.map.apply(log.next(), proposal).unwrap();
+            log.open_session(0, ALICE);
+            log.map.apply(log.next_position(), proposal).unwrap();
         }
     }
 }

@@ -8,7 +8,7 @@ use raftmap_storage::random::SplitMix64;
 use raftmap_storage::table::{BlockCache, TableDir, TableError, Tombstones};
 use raftmap_storage::types::DiskId;
 
-use super::model::{Rng, request};
+use super::model::{Rng, random_request};
 use super::naive::Model;
 use super::*;
 
@@ -30,7 +30,7 @@ impl LayeredMap {
 
     fn freeze(&mut self) {
         self.map.freeze();
-        self.map = self.map.blocking();
+        self.map = self.map.blocking_clone();
     }
 
     fn flush(&mut self) {
@@ -52,12 +52,14 @@ impl LayeredMap {
         self.flush();
         let mut restore = SnapshotDecoder::for_tables();
         self.map.image().into_chunks_without_pairs().for_each(|chunk| restore.feed(&chunk.unwrap()).unwrap());
-        self.map =
-            restore.finish_on(self.dir.recover(self.map.applied_index().0).unwrap()).unwrap().blocking();
+        self.map = restore
+            .finish_on_tables(self.dir.recover(self.map.applied_index().0).unwrap())
+            .unwrap()
+            .blocking_clone();
     }
 
     /// Returns whether the map was restarted.
-    fn change_layers(&mut self, rng: &mut Rng) -> bool {
+    fn change_layers_at_random(&mut self, rng: &mut Rng) -> bool {
         match rng.below(40) {
             0..4 => self.freeze(),
             4..8 => self.flush(),
@@ -82,16 +84,16 @@ impl LayeredMap {
 
 fn commit(map: &mut StateMachine, transaction: Transaction) {
     let mut log = Log { map: std::mem::replace(map, StateMachine::new(SMALL_LIMITS)) };
-    let session = log.open(0, ALICE);
+    let session = log.open_session(0, ALICE);
     let mut encoded = Vec::new();
     let proposal = Proposal { at: LogTime(0), request: transact(session, (1, 1), transaction) };
     proposal.encode_into(&mut encoded, log.map.limits()).unwrap();
-    let outcome = log.map.apply_bytes(log.next(), &encoded, |_, _| {}).unwrap();
+    let outcome = log.map.apply_bytes(log.next_position(), &encoded, |_, _| {}).unwrap();
     assert!(
         matches!(outcome, Outcome::Transacted { result: Ok(Transacted::Done { .. }), .. }),
         "{outcome:?}"
     );
-    log.close(0, ALICE, session);
+    log.close_session(0, ALICE, session);
     *map = log.map;
 }
 
@@ -124,12 +126,12 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
         let (mut layered, mut plain) =
             (LayeredMap::new(SMALL_LIMITS, [0, 1 << 20][seed as usize % 2]), StateMachine::new(SMALL_LIMITS));
         for index in 1..1_200 {
-            let proposal = Proposal { at: LogTime(index * 9), request: request(&mut rng, &model) };
+            let proposal = Proposal { at: LogTime(index * 9), request: random_request(&mut rng, &model) };
             let (position, mut encoded) = (Position::new(index, 1), Vec::new());
             proposal.encode_into(&mut encoded, &SMALL_LIMITS).unwrap();
             assert_eq!(
-                layered.map.growth(&proposal.request).unwrap(),
-                plain.growth(&proposal.request).unwrap()
+                layered.map.growth_of(&proposal.request).unwrap(),
+                plain.growth_of(&proposal.request).unwrap()
             );
             let outcome = match rng.below(2) {
                 0 => layered.map.apply_bytes(position, &encoded, |_, _| {}).unwrap(),
@@ -137,12 +139,12 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
             };
             assert_eq!(outcome, model.apply(&SMALL_LIMITS, &proposal), "entry {index}: {proposal:?}");
             plain.apply(position, proposal).unwrap();
-            if layered.change_layers(&mut rng) {
-                plain = restore(&whole(&plain.image()), 100).unwrap();
-                model.restored();
+            if layered.change_layers_at_random(&mut rng) {
+                plain = restore_in_chunks(&snapshot_bytes(&plain.image()), 100).unwrap();
+                model.forget_fingerprints();
                 assert_eq!(layered.map.digest().unwrap(), plain.digest().unwrap(), "entry {index}");
             }
-            model.check(&layered.map);
+            model.assert_equals(&layered.map);
             let read = random_read(&mut rng, |rng| format!("k{}", rng.below(12)).into());
             assert_eq!(
                 layered.map.read(&read).unwrap(),
@@ -150,7 +152,7 @@ fn a_map_with_lsm_layers_matches_the_reference_model_under_random_requests() {
                 "entry {index}: {read:?}"
             );
         }
-        assert!(whole(&layered.map.image()) == whole(&plain.image()));
+        assert!(snapshot_bytes(&layered.map.image()) == snapshot_bytes(&plain.image()));
     });
 }
 
@@ -172,7 +174,7 @@ fn scans_of_old_and_new_states_are_correct_around_long_runs_of_deleted_keys() {
             };
             layered.commit(transaction.clone());
             commit(&mut plain, transaction);
-            layered.change_layers(&mut rng);
+            layered.change_layers_at_random(&mut rng);
             states.push((layered.map.clone(), plain.clone()));
             for _ in 0..12 {
                 let (ours, theirs) =
@@ -220,17 +222,17 @@ fn a_non_blocking_read_of_an_uncached_table_reports_a_cache_miss_and_not_an_abse
     assert!(matches!(map.scan(&Scan::prefix("")), Err(TableError::NotCached)));
     assert!(matches!(map.clone().pairs.delete(b"key"), Err(TableError::NotCached)));
     assert_eq!(layered.fs.calls(), before, "a cached read touched the file");
-    assert_eq!(map.blocking().get(b"key").unwrap().unwrap().value, "value");
+    assert_eq!(map.blocking_clone().get(b"key").unwrap().unwrap().value, "value");
 }
 
 #[test]
 fn a_snapshot_with_its_pairs_in_tables_matches_its_golden_bytes_and_never_loads_as_an_empty_map() {
     let mut layered = LayeredMap::new(SMALL_LIMITS, 0);
     layered.commit(Transaction::new().put("key", "value"));
-    let with_pairs = whole(&layered.map.image());
+    let with_pairs = snapshot_bytes(&layered.map.image());
     layered.restart();
     let content: Vec<u8> = layered.map.image().into_chunks_without_pairs().flat_map(Result::unwrap).collect();
     let head = &with_pairs[1..78];
     assert_eq!(content, [&[130], head, &[5, 8, 0, 0, 0, 8, 0, 0, 0, 0, 0, 0, 0]].concat());
-    assert_eq!(restore(&content, 7).unwrap_err(), RestoreError::NeedsTables);
+    assert_eq!(restore_in_chunks(&content, 7).unwrap_err(), RestoreError::NeedsTables);
 }

@@ -39,27 +39,27 @@ impl Log {
         Self { map: StateMachine::new(limits) }
     }
 
-    fn next(&self) -> Position {
+    fn next_position(&self) -> Position {
         Position::new(self.map.applied().index.0 + 1, 1)
     }
 
     fn apply(&mut self, at: u64, request: Request) -> Outcome {
-        self.map.apply(self.next(), Proposal { at: LogTime(at), request }).unwrap()
+        self.map.apply(self.next_position(), Proposal { at: LogTime(at), request }).unwrap()
     }
 
-    fn open(&mut self, at: u64, owner: Owner) -> SessionId {
+    fn open_session(&mut self, at: u64, owner: Owner) -> SessionId {
         match self.apply(at, Request::Open { owner }) {
             Outcome::Opened { session } => session,
             other => panic!("not opened: {other:?}"),
         }
     }
 
-    fn close(&mut self, at: u64, owner: Owner, session: SessionId) -> Outcome {
+    fn close_session(&mut self, at: u64, owner: Owner, session: SessionId) -> Outcome {
         self.apply(at, Request::Close { owner, session })
     }
 
     /// Alice's request `sequence`, with all below `acked_below` acknowledged.
-    fn run(
+    fn write(
         &mut self,
         at: u64,
         session: SessionId,
@@ -76,10 +76,10 @@ impl Log {
     }
 
     /// One command in a session of its own.
-    fn once(&mut self, command: Command) -> Reply {
-        let session = self.open(0, ALICE);
-        let outcome = self.run(0, session, (1, 1), command);
-        self.close(0, ALICE, session);
+    fn write_in_new_session(&mut self, command: Command) -> Reply {
+        let session = self.open_session(0, ALICE);
+        let outcome = self.write(0, session, (1, 1), command);
+        self.close_session(0, ALICE, session);
         match outcome {
             Outcome::Executed { reply, .. } => reply,
             other => panic!("not executed: {other:?}"),
@@ -134,11 +134,11 @@ fn refused(reason: SessionError) -> Outcome {
     Outcome::Refused { reason }
 }
 
-fn whole(image: &Image) -> Vec<u8> {
+fn snapshot_bytes(image: &Image) -> Vec<u8> {
     image.chunks().flat_map(Result::unwrap).collect()
 }
 
-fn restore(content: &[u8], piece: usize) -> Result<StateMachine, RestoreError> {
+fn restore_in_chunks(content: &[u8], piece: usize) -> Result<StateMachine, RestoreError> {
     let mut restore = SnapshotDecoder::new();
     for bytes in content.chunks(piece) {
         restore.feed(bytes)?;

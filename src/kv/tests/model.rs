@@ -20,7 +20,7 @@ impl Rng {
 }
 
 /// A random request, valid most of the time.
-pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
+pub(super) fn random_request(rng: &mut Rng, model: &Model) -> Request {
     let owner = if rng.below(8) == 0 { BOB } else { ALICE };
     let session = match rng.below(12) {
         0 => SessionId(rng.below(model.index + 2)),
@@ -42,7 +42,7 @@ pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
                 _ => acked,
             };
             if rng.below(4) == 0 {
-                let transaction = transaction(rng, model);
+                let transaction = random_transaction(rng, model);
                 return Request::Transact {
                     owner,
                     transact: Transact { id: RequestId { session, sequence, acked_below }, transaction },
@@ -52,7 +52,7 @@ pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
                 owner,
                 write: Write {
                     id: RequestId { session, sequence, acked_below },
-                    command: command(rng, model),
+                    command: random_command(rng, model),
                 },
             }
         }
@@ -60,7 +60,7 @@ pub(super) fn request(rng: &mut Rng, model: &Model) -> Request {
 }
 
 /// Uses few keys, so that steps meet each other and existing pairs.
-fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
+fn random_transaction(rng: &mut Rng, model: &Model) -> Transaction {
     let mut transaction = Transaction::new();
     for _ in 0..rng.below(3) {
         let key = format!("k{}", rng.below(12));
@@ -70,7 +70,7 @@ fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
             0 => Condition::present(key),
             1 => Condition::holds(key, found.map_or(&b""[..], |(value, _)| value)),
             2 | 3 => Condition::Count {
-                keys: stretch(rng),
+                keys: random_key_range(rng),
                 pairs: 0..=12,
                 since: model.index - rng.below(20).min(model.index),
             },
@@ -90,7 +90,7 @@ fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
             9 => transaction.add_for(format!("n{}", rng.below(3)), 1, ttl),
             3 => transaction.append(key, value),
             4 => transaction.delete(key),
-            5 if rng.below(4) == 0 => transaction.clear(stretch(rng)),
+            5 if rng.below(4) == 0 => transaction.clear(random_key_range(rng)),
             6 if rng.below(4) == 0 => transaction.push("", value),
             _ => transaction.add(format!("n{}", rng.below(3)), rng.next() as i64 >> rng.below(64)),
         };
@@ -98,7 +98,7 @@ fn transaction(rng: &mut Rng, model: &Model) -> Transaction {
     transaction
 }
 
-fn stretch(rng: &mut Rng) -> Keys {
+fn random_key_range(rng: &mut Rng) -> Keys {
     match rng.below(3) {
         0 => Keys::prefix("k1"),
         1 => Keys::Range { start: bytes("k3"), end: Some(bytes("k5")) },
@@ -106,7 +106,7 @@ fn stretch(rng: &mut Rng) -> Keys {
     }
 }
 
-fn command(rng: &mut Rng, model: &Model) -> Command {
+fn random_command(rng: &mut Rng, model: &Model) -> Command {
     let key = match rng.below(40) {
         0 => Bytes::new(),
         1 => bytes("ninebytes"),
@@ -127,7 +127,7 @@ fn command(rng: &mut Rng, model: &Model) -> Command {
 }
 
 /// At most 64 sessions, so that one entry removes all expired ones and the model needs no expiry queue.
-fn play(seed: u64, steps: u64) {
+fn run_seed(seed: u64, steps: u64) {
     let mut rng = Rng(SplitMix64(seed));
     let limits =
         Limits { sessions: 1 + rng.below(8) as u32, window: 1 + rng.below(6) as u32, ..SMALL_LIMITS };
@@ -138,34 +138,34 @@ fn play(seed: u64, steps: u64) {
     for step in 0..steps {
         clock += if rng.below(50) == 0 { rng.below(1_500) } else { rng.below(30) };
         let at = clock.saturating_sub(rng.below(60)); // leaders' clocks may be behind
-        let proposal = Proposal { at: LogTime(at), request: request(&mut rng, &model) };
+        let proposal = Proposal { at: LogTime(at), request: random_request(&mut rng, &model) };
         let mut encoded = Vec::new();
         proposal.encode_into(&mut encoded, &limits).unwrap();
         assert_eq!(Proposal::decode(&encoded, &limits).as_ref(), Ok(&proposal));
         let expected = model.apply(&limits, &proposal);
-        let outcome = log.map.apply(log.next(), proposal.clone()).unwrap();
+        let outcome = log.map.apply(log.next_position(), proposal.clone()).unwrap();
         assert_eq!(outcome, expected, "step {step}: {proposal:?}");
         // A map that was never restored still has the fingerprint of each cached reply.
-        let remembered = untouched.map.apply(untouched.next(), proposal).unwrap();
+        let remembered = untouched.map.apply(untouched.next_position(), proposal).unwrap();
         let refused = remembered == refused(SessionError::NumberTaken)
             && matches!(expected, Outcome::Duplicate { .. } | Outcome::Transacted { .. });
         assert!(remembered == expected || refused, "step {step}: {remembered:?}");
         if rng.below(40) == 0 {
             let piece = 1 + rng.below(200) as usize;
-            log.map = restore(&whole(&log.map.image()), piece).unwrap();
-            model.restored();
-            model.check(&log.map);
+            log.map = restore_in_chunks(&snapshot_bytes(&log.map.image()), piece).unwrap();
+            model.forget_fingerprints();
+            model.assert_equals(&log.map);
             assert_eq!(log.map.digest().unwrap(), untouched.map.digest().unwrap(), "step {step}");
         }
     }
-    model.check(&log.map);
+    model.assert_equals(&log.map);
     assert_eq!(log.map.digest().unwrap(), untouched.map.digest().unwrap());
 }
 
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
 fn the_map_matches_the_reference_model_on_random_logs() {
-    for_each_seed("the_map_matches_the_reference_model_on_random_logs", 0..25, |seed| play(seed, 2_000));
+    for_each_seed("the_map_matches_the_reference_model_on_random_logs", 0..25, |seed| run_seed(seed, 2_000));
 }
 
 /// Any outcome is acceptable, as long as there is no panic.
@@ -197,7 +197,7 @@ fn requests_with_extreme_numbers_never_panic_the_state_machine() {
             log.apply(at, request);
         }
         assert_eq!(
-            restore(&whole(&log.map.image()), 77).unwrap().digest().unwrap(),
+            restore_in_chunks(&snapshot_bytes(&log.map.image()), 77).unwrap().digest().unwrap(),
             log.map.digest().unwrap(),
             "seed {seed}"
         );

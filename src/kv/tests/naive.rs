@@ -135,7 +135,7 @@ impl Model {
         }
         let (cached_result, outcome) = match &requested {
             ModelWrite::Command(command) => {
-                let reply = Self::command(&mut self.pairs, limits, self.index, command);
+                let reply = Self::apply_command(&mut self.pairs, limits, self.index, command);
                 if matches!(reply, Reply::Put { .. } | Reply::Delete { .. } | Reply::Swapped { .. }) {
                     self.expiries.remove(&command.key()[..]);
                 }
@@ -153,8 +153,8 @@ impl Model {
         outcome
     }
 
-    fn command(pairs: &mut ModelPairs, limits: &Limits, version: u64, command: &Command) -> Reply {
-        if let Some(error) = outside(limits, command) {
+    fn apply_command(pairs: &mut ModelPairs, limits: &Limits, version: u64, command: &Command) -> Reply {
+        if let Some(error) = limit_violation(limits, command) {
             return Reply::OutsideLimits(error);
         }
         let key = command.key().to_vec();
@@ -187,12 +187,12 @@ impl Model {
     }
 
     /// The map was replaced by one that was restored from its snapshot.
-    pub(super) fn restored(&mut self) {
+    pub(super) fn forget_fingerprints(&mut self) {
         let replies = self.sessions.values_mut().flat_map(|session| session.replies.values_mut());
         replies.for_each(|kept| kept.requested = None);
     }
 
-    pub(super) fn check(&self, map: &StateMachine) {
+    pub(super) fn assert_equals(&self, map: &StateMachine) {
         assert_eq!(map.applied().index.0, self.index);
         assert_eq!(map.log_time().0, self.time);
         assert_eq!(map.len(), self.pairs.len());
@@ -223,7 +223,7 @@ fn transact(
     }
     let (conditions, steps) = transaction.parts();
     for (condition, requested) in conditions.iter().enumerate() {
-        if let Some(current) = unmet(pairs, requested) {
+        if let Some(current) = found_if_unmet(pairs, requested) {
             return Ok(Transacted::Unmet { condition, current });
         }
     }
@@ -289,7 +289,7 @@ fn transact(
 
 /// The version or count that was found, if the condition is not met.
 #[allow(unreachable_patterns, reason = "the fuzz target includes this file, and conditions may become more")]
-fn unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
+fn found_if_unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
     let version = |key: &[u8]| pairs.get(key).map_or(0, |(_, version)| *version);
     match condition {
         Condition::At { key, version: wanted } => Some(version(key)).filter(|found| found != wanted),
@@ -310,7 +310,7 @@ fn unmet(pairs: &ModelPairs, condition: &Condition) -> Option<u64> {
 }
 
 /// The limit that a command violates whatever the map holds.
-fn outside(limits: &Limits, command: &Command) -> Option<LimitError> {
+fn limit_violation(limits: &Limits, command: &Command) -> Option<LimitError> {
     let value = match command {
         Command::Put { value, .. } | Command::Append { value, .. } | Command::CompareAndPut { value, .. } => {
             value.len() as u64

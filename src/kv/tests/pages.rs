@@ -13,11 +13,11 @@ use crate::kv::store::pairs::PairStore;
 
 type Model = BTreeMap<Vec<u8>, (Vec<u8>, u64)>;
 
-fn check(pairs: &PairStore, model: &Model) {
+fn assert_equals_model(pairs: &PairStore, model: &Model) {
     assert_eq!(pairs.length, model.len());
     let bytes: usize = model.iter().map(|(key, (value, _))| key.len() + value.len()).sum();
     assert_eq!(pairs.bytes, bytes as u64);
-    pairs.tree.checked_branches();
+    pairs.tree.check_and_count_branches();
     let stored = pairs.tree.pages_from(&[]).flat_map(|page| {
         let bytes: usize = page.pairs().map(|pair| pair.length()).sum();
         assert!(bytes <= PAGE_BYTES || page.pairs().count() == 1, "a page of {bytes} bytes");
@@ -35,7 +35,7 @@ fn check(pairs: &PairStore, model: &Model) {
 }
 
 /// The key of a number, in one of six families.
-fn key(family: u64, number: u64) -> Vec<u8> {
+fn key_of_family(family: u64, number: u64) -> Vec<u8> {
     let digits = number.to_string().into_bytes();
     match family {
         0 => digits,
@@ -46,18 +46,18 @@ fn key(family: u64, number: u64) -> Vec<u8> {
         3 => [&vec![b'a' + (number % 5) as u8; 4 + number as usize % 45], &digits[..]].concat(),
         4 if number < 6 => [&vec![255; KEY_BYTES_MAX as usize - 1], &digits[..]].concat(),
         4 => [&[255; 300], &digits[..]].concat(),
-        _ => key(number % 5, number / 5),
+        _ => key_of_family(number % 5, number / 5),
     }
 }
 
-fn loaded(pairs: &PairStore) -> PairStore {
+fn rebuild_with_builder(pairs: &PairStore) -> PairStore {
     let mut builder = PairStoreBuilder::default();
     pairs.tree.pages_from(&[]).flat_map(|page| page.pairs()).for_each(|pair| builder.push(pair));
     builder.finish()
 }
 
 /// The map grows, shrinks and grows again. Values are empty, short, longer than a page, or at the limit.
-fn play(seed: u64) {
+fn run_seed(seed: u64) {
     let mut random = SplitMix64(seed);
     let mut below = move |bound: u64| random.draw() % bound;
     // One seed in seven has a page for most pairs, and so three levels of branches.
@@ -66,7 +66,7 @@ fn play(seed: u64) {
     let (mut pairs, mut model) = (PairStore::default(), Model::new());
     let mut images = vec![(pairs.clone(), model.clone())];
     for version in 1..=keys * 5 / 2 {
-        let mut key = key(seed % 6, below(keys));
+        let mut key = key_of_family(seed % 6, below(keys));
         let shrinks = version / keys == 1;
         let next = model.range(key.clone()..).next().map(|(key, _)| key.clone());
         let from = Keys::Range { start: key.clone().into(), end: None };
@@ -99,11 +99,11 @@ fn play(seed: u64) {
             images.push((pairs.clone(), model.clone()));
         }
         if below(keys * 2) == 0 {
-            pairs = loaded(&pairs);
+            pairs = rebuild_with_builder(&pairs);
         }
     }
-    images.iter().for_each(|(image, then)| check(image, then));
-    check(&pairs, &model);
+    images.iter().for_each(|(image, then)| assert_equals_model(image, then));
+    assert_equals_model(&pairs, &model);
     for (key, (value, version)) in &model {
         assert_eq!(
             pairs.get(key).unwrap(),
@@ -121,12 +121,13 @@ fn play(seed: u64) {
 /// `RAFTMAP_SEED=n` plays that seed alone.
 #[test]
 fn the_page_tree_matches_a_btree_map_under_random_writes() {
-    for_each_seed("the_page_tree_matches_a_btree_map_under_random_writes", 15..28, play);
+    for_each_seed("the_page_tree_matches_a_btree_map_under_random_writes", 15..28, run_seed);
 }
 
 #[test]
 fn a_map_that_shrinks_merges_its_pages_and_branches() {
-    let size = |pairs: &PairStore| (pairs.tree.pages_from(&[]).count(), pairs.tree.checked_branches());
+    let size =
+        |pairs: &PairStore| (pairs.tree.pages_from(&[]).count(), pairs.tree.check_and_count_branches());
     let mut full = PairStore::default();
     (0..5_000_u32).for_each(|number| full.put(&number.to_be_bytes(), &[7; 600], 1).unwrap());
     let (mut emptied, mut thinned) = (full.clone(), full.clone());
@@ -161,7 +162,7 @@ fn an_emptied_page_tree_accepts_new_pairs() {
         for number in 0..2_000_u32 {
             assert!(pairs.delete(&number.to_be_bytes()).unwrap());
         }
-        check(&pairs, &Model::new());
+        assert_equals_model(&pairs, &Model::new());
     }
 }
 
@@ -182,7 +183,7 @@ fn consuming_a_tree_yields_all_pages_and_releases_each_yielded_page() {
     let mut consumed = frozen.into_pages();
     for page in pairs.tree.pages_from(&[]) {
         assert_eq!(consumed.next().unwrap().records(), page.records());
-        assert_eq!(page.holders(), 1);
+        assert_eq!(page.reference_count(), 1);
     }
     assert!(consumed.next().is_none());
 }

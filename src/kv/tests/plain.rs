@@ -18,7 +18,7 @@ fn encoded(proposal: &Proposal) -> Vec<u8> {
 }
 
 /// Runs of ascending keys, in gaps and over existing keys; shuffled and repeated keys; and a few steps that only the overlay has.
-fn transaction(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
+fn random_bulk_transaction(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
     let (mut number, stride, longest) =
         (below(20_000), 1 + below(40), [1, 60, 300, 1_200][below(4) as usize]);
     let (is_shuffled, is_plain) = (below(4) == 0, below(4) > 0);
@@ -35,7 +35,7 @@ fn transaction(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
 }
 
 /// A few conditions and steps of every kind, on a few keys.
-fn mixed(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
+fn random_mixed_transaction(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
     let all = (0..below(5)).fold(Transaction::new(), |all, _| {
         let (key, ttl) = (format!("k{}", below(8)), Duration::from_millis(below(40)));
         let value = ["7", "999", "-0", "+1", "07", "-3", "", "long"][below(8) as usize];
@@ -56,21 +56,31 @@ fn mixed(below: &mut dyn FnMut(u64) -> u64) -> Transaction {
             _ => all.when(Condition::present(key)),
         }
     });
-    if below(3) == 0 { all.of_lease() } else { all }
+    if below(3) == 0 { all.with_lease_mark() } else { all }
 }
 
 #[test]
 fn bulk_put_transactions_give_the_same_result_in_place_as_on_the_overlay() {
-    assert!(compare(LIMITS, 1_000, transaction).pairs.tree.checked_branches() > 10);
+    assert!(
+        compare_in_place_with_overlay(LIMITS, 1_000, random_bulk_transaction)
+            .pairs
+            .tree
+            .check_and_count_branches()
+            > 10
+    );
 }
 
 #[test]
 fn mixed_transactions_give_the_same_result_in_place_as_on_the_overlay() {
-    compare(Limits { key_bytes: 64, value_bytes: 3, ..LIMITS }, 3_000, mixed);
+    compare_in_place_with_overlay(
+        Limits { key_bytes: 64, value_bytes: 3, ..LIMITS },
+        3_000,
+        random_mixed_transaction,
+    );
 }
 
 /// Applies drawn transactions in both ways. Returns the map.
-fn compare(
+fn compare_in_place_with_overlay(
     limits: Limits,
     steps: u64,
     transaction: fn(&mut dyn FnMut(u64) -> u64) -> Transaction,
@@ -78,7 +88,7 @@ fn compare(
     let mut random = SplitMix64(1);
     let mut below = move |bound: u64| random.draw() % bound;
     let (mut in_place, mut decoded) = (Log::new(limits), Log::new(limits));
-    let (session, _) = (in_place.open(0, ALICE), decoded.open(0, ALICE));
+    let (session, _) = (in_place.open_session(0, ALICE), decoded.open_session(0, ALICE));
     let (mut taken, mut images, mut last) = (0, Vec::new(), Transaction::new());
     for step in 1..steps {
         // A retry, or another transaction under the last number.
@@ -87,7 +97,7 @@ fn compare(
             last = transaction(&mut below);
         }
         let request = transact(session, (sequence, step - 1), last.clone());
-        let (proposal, position) = (Proposal { at: LogTime(step), request }, in_place.next());
+        let (proposal, position) = (Proposal { at: LogTime(step), request }, in_place.next_position());
         let bytes = encoded(&proposal);
         let Some((_, WriteRef { operation: Operation::Transaction(read), .. })) =
             WriteRef::read_proposal(&bytes, &limits)
@@ -114,7 +124,7 @@ fn compare(
             "step {step}"
         );
         assert_eq!((ours, in_place.map.footprint()), (theirs, decoded.map.footprint()), "step {step}");
-        assert!(in_place.map.leased().eq(decoded.map.leased()), "step {step}");
+        assert!(in_place.map.leased_keys().eq(decoded.map.leased_keys()), "step {step}");
         if step % 200 == 0 {
             images.push((in_place.map.image(), decoded.map.digest().unwrap()));
         }
@@ -137,10 +147,10 @@ fn ascending_pairs_fill_their_pages_in_a_tree_of_three_levels() {
     }
     let pages =
         pairs.tree.pages_from(&[]).inspect(|page| assert!(page.records().len() <= PAGE_BYTES)).count();
-    assert!(pages < 6_700 && pairs.tree.checked_branches() > 66, "{pages} pages");
+    assert!(pages < 6_700 && pairs.tree.check_and_count_branches() > 66, "{pages} pages");
     assert!(keys.iter().all(|key| pairs.tree.get(key).is_some()));
     assert_eq!(
-        pairs.tree.page(b"later").unwrap().pairs().count(),
+        pairs.tree.page_for(b"later").unwrap().pairs().count(),
         1,
         "the last key was moved from page to page"
     );

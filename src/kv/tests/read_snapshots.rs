@@ -13,13 +13,13 @@ use crate::kv::{
 const LIMITS: ReadSnapshotLimits =
     ReadSnapshotLimits { count: 2, lifetime: Duration::from_secs(10), bytes: 50_000 };
 
-fn map_of(pairs: u64) -> StateMachine {
+fn map_with_pairs(pairs: u64) -> StateMachine {
     let mut map = StateMachine::new(Limits::default());
     (0..pairs).for_each(|key| map.pairs.put(&key.to_be_bytes(), &[0; 100], 0).unwrap());
     map
 }
 
-fn open(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> SnapshotResponse {
+fn open_read_snapshot(held: &mut ReadSnapshots, map: &mut StateMachine, second: u64) -> SnapshotResponse {
     held.serve(Duration::from_secs(second), map, &SnapshotRequest::Open { token: second }).unwrap().1
 }
 
@@ -31,20 +31,20 @@ fn is_held(held: &mut ReadSnapshots, map: &mut StateMachine, token: u64) -> bool
 
 #[test]
 fn read_snapshots_are_limited_in_number_and_lifetime() {
-    let (mut map, held) = (map_of(1), &mut ReadSnapshots::new(LIMITS));
-    let opened = [1, 2, 3].map(|second| open(held, &mut map, second));
+    let (mut map, held) = (map_with_pairs(1), &mut ReadSnapshots::new(LIMITS));
+    let opened = [1, 2, 3].map(|second| open_read_snapshot(held, &mut map, second));
     assert_eq!(opened, [SnapshotResponse::Opened, SnapshotResponse::Opened, SnapshotResponse::TooMany]);
-    held.expire(Duration::from_secs(11));
+    held.release_expired(Duration::from_secs(11));
     assert_eq!([1, 2, 3].map(|token| is_held(held, &mut map, token)), [false, true, false]);
 }
 
 #[test]
 fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages_are_replaced() {
-    let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
+    let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS));
     let mut write = |held: &mut ReadSnapshots, keys: &mut dyn Iterator<Item = u64>, token| {
-        open(held, &mut map, token);
+        open_read_snapshot(held, &mut map, token);
         keys.for_each(|key| map.pairs.put(&key.to_be_bytes(), &[1; 100], 2).unwrap());
-        held.keep_within_memory(&mut map);
+        held.enforce_memory_limit(&mut map);
         [1, 2].map(|token| is_held(held, &mut map, token))
     };
     assert_eq!(write(held, &mut (0..100_000).map(|turn| turn % 200), 1), [true, false]);
@@ -54,14 +54,15 @@ fn a_read_snapshot_survives_rewrites_of_few_keys_and_expires_once_too_many_pages
 #[test]
 fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
     for seed in 0..20 {
-        let (mut random, mut map, mut held) = (SplitMix64(seed), map_of(3_000), ReadSnapshots::new(LIMITS));
+        let (mut random, mut map, mut held) =
+            (SplitMix64(seed), map_with_pairs(3_000), ReadSnapshots::new(LIMITS));
         // Every second page is half empty, and will be merged with a neighbour although no write touches it.
         let width = map.pairs.tree.pages_from(&[]).next().map_or(1, |page| page.pairs().count() as u64);
         let is_touched = |key: &u64| (key / width).is_multiple_of(2);
         for key in (0..3_000).filter(|key| !is_touched(key) && key % width >= width / 2) {
             map.pairs.delete(&key.to_be_bytes()).unwrap();
         }
-        open(&mut held, &mut map, 1);
+        open_read_snapshot(&mut held, &mut map, 1);
         let old = map.pairs.tree.clone();
         for key in (0..3_000).filter(|key| is_touched(key) && key % width > 0) {
             match random.draw() % 64 {
@@ -81,8 +82,8 @@ fn the_memory_counted_for_read_snapshots_covers_every_page_they_keep_alive() {
 
 #[test]
 fn pages_held_only_by_other_clones_of_the_map_are_not_charged_to_a_read_snapshot() {
-    let (mut map, held) = (map_of(1_000), &mut ReadSnapshots::new(LIMITS));
-    open(held, &mut map, 1);
+    let (mut map, held) = (map_with_pairs(1_000), &mut ReadSnapshots::new(LIMITS));
+    open_read_snapshot(held, &mut map, 1);
     let counted = [1, 2, 3].map(|version| {
         let _image = map.image();
         map.pairs.put(&7_u64.to_be_bytes(), &[1; 100], version).unwrap();
@@ -95,9 +96,9 @@ fn pages_held_only_by_other_clones_of_the_map_are_not_charged_to_a_read_snapshot
 #[test]
 fn repeated_puts_and_deletes_of_a_key_are_charged_to_a_read_snapshot_once() {
     for (neighbour_bytes, key) in [(100_000, b"m/a"), (100_000, b"m/z"), (10, b"m/z")] {
-        let (mut map, held) = (map_of(10_000), &mut ReadSnapshots::new(LIMITS));
+        let (mut map, held) = (map_with_pairs(10_000), &mut ReadSnapshots::new(LIMITS));
         map.pairs.put(b"m/m", &vec![7; neighbour_bytes], 0).unwrap();
-        open(held, &mut map, 1);
+        open_read_snapshot(held, &mut map, 1);
         let counted = [1, 2, 3].map(|version| {
             let _before_the_put = map.pairs.tree.clone();
             map.pairs.put(key, b"1", version).unwrap();

@@ -2,15 +2,15 @@
 
 use super::*;
 
-fn filled() -> StateMachine {
+fn map_with_seven_keys() -> StateMachine {
     let mut log = Log::new(SMALL_LIMITS);
     for key in ["b", "a", "ab", "abc", "ac", "b\u{0}", "c"] {
-        log.once(put(key, key));
+        log.write_in_new_session(put(key, key));
     }
     log.map
 }
 
-fn found(page: &Page) -> Vec<&str> {
+fn keys_of(page: &Page) -> Vec<&str> {
     page.pairs.iter().map(|pair| std::str::from_utf8(&pair.key).unwrap()).collect()
 }
 
@@ -24,10 +24,10 @@ fn range(start: &str, end: Option<&str>) -> Keys {
 
 #[test]
 fn a_scan_returns_the_keys_of_its_range_in_order() {
-    let map = filled();
+    let map = map_with_seven_keys();
     let check = |keys: Keys, after: Option<&str>, limit: u32, expected: &[&str], more: bool| {
         let page = map.scan(&Scan { keys, after: after.map(bytes), limit }).unwrap();
-        assert_eq!((found(&page), page.more), (expected.to_vec(), more));
+        assert_eq!((keys_of(&page), page.more), (expected.to_vec(), more));
         for pair in &page.pairs {
             assert_eq!(
                 map.get(&pair.key).unwrap(),
@@ -64,15 +64,15 @@ fn scan_pages_are_bounded_in_bytes_and_hold_at_least_one_pair() {
     let mut log = Log::new(Limits::default());
     let value = "v".repeat(400 * 1024);
     for key in ["a", "b", "c", "d", "e"] {
-        log.once(put(key, &value));
+        log.write_in_new_session(put(key, &value));
     }
-    log.once(Command::Put { key: bytes("big"), value: Bytes::from(vec![1; 1024 * 1024]) });
+    log.write_in_new_session(Command::Put { key: bytes("big"), value: Bytes::from(vec![1; 1024 * 1024]) });
     let mut after = None;
     let mut pages = Vec::new();
     // Bounded, so that a page without progress is a failure and not a test without end.
     while pages.len() < 10 {
         let page = log.map.scan(&Scan { keys: prefix(""), after, limit: 100 }).unwrap();
-        pages.push(found(&page).join(" "));
+        pages.push(keys_of(&page).join(" "));
         after = page.pairs.last().map(|pair| pair.key.clone());
         if !page.more {
             break;

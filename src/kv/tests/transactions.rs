@@ -8,9 +8,9 @@ use crate::kv::cached_reply::CachedReply;
 impl Log {
     /// One transaction in a session of its own.
     fn transact(&mut self, transaction: Transaction) -> Result<Transacted, Aborted> {
-        let session = self.open(0, ALICE);
+        let session = self.open_session(0, ALICE);
         let outcome = self.apply(0, transact(session, (1, 1), transaction));
-        self.close(0, ALICE, session);
+        self.close_session(0, ALICE, session);
         match outcome {
             Outcome::Transacted { result, .. } => result,
             other => panic!("not executed: {other:?}"),
@@ -22,7 +22,7 @@ fn done(version: u64, number: i64) -> Result<Transacted, Aborted> {
     Ok(Transacted::Done { version, number })
 }
 
-fn undone(step: usize, why: AbortReason) -> Result<Transacted, Aborted> {
+fn aborted(step: usize, why: AbortReason) -> Result<Transacted, Aborted> {
     Err(Aborted { step, why })
 }
 
@@ -39,8 +39,8 @@ fn each_transaction_step_sees_the_effects_of_earlier_steps() {
 #[test]
 fn a_failing_step_rolls_back_the_whole_transaction() {
     let mut log = Log::new(SMALL_LIMITS);
-    log.once(put("word", "x"));
-    log.once(put("full", &i64::MAX.to_string()));
+    log.write_in_new_session(put("word", "x"));
+    log.write_in_new_session(put("full", &i64::MAX.to_string()));
     let (before, begun) = (log.map.pairs.clone(), Transaction::new().put("a", "1").delete("word"));
     let mut check = |transaction: Transaction, expected| {
         assert_eq!(log.transact(transaction), expected);
@@ -54,17 +54,17 @@ fn a_failing_step_rolls_back_the_whole_transaction() {
         );
         assert_eq!((log.map.pairs.length, log.map.pairs.bytes), (before.length, before.bytes));
     };
-    check(begun.clone().add("full", 1), undone(2, AbortReason::Overflow));
-    check(Transaction::new().put("a", "1").add("word", 1), undone(1, AbortReason::NoNumber));
-    check(begun.clone().put("b", "v".repeat(32)).append("b", "v"), undone(3, AbortReason::TooLong));
+    check(begun.clone().add("full", 1), aborted(2, AbortReason::Overflow));
+    check(Transaction::new().put("a", "1").add("word", 1), aborted(1, AbortReason::NoNumber));
+    check(begun.clone().put("b", "v".repeat(32)).append("b", "v"), aborted(3, AbortReason::TooLong));
     check(begun.when(Condition::absent("word")), Ok(Transacted::Unmet { condition: 0, current: 2 }));
 }
 
 #[test]
 fn an_unmet_condition_reports_the_version_or_count_it_found() {
     let mut log = Log::new(SMALL_LIMITS);
-    log.once(put("a1", "x"));
-    log.once(put("a2", "y"));
+    log.write_in_new_session(put("a1", "x"));
+    log.write_in_new_session(put("a2", "y"));
     let mut check = |condition: Condition, found: Option<u64>| {
         let expected = found.map(|current| Transacted::Unmet { condition: 0, current });
         let transacted = log.transact(Transaction::new().when(condition)).unwrap();
@@ -107,7 +107,7 @@ fn pushed_keys_ascend_and_a_clear_returns_the_number_of_removed_keys() {
 #[test]
 fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
     let mut log = Log::new(SMALL_LIMITS);
-    let session = log.open(0, ALICE);
+    let session = log.open_session(0, ALICE);
     let add = |sequence| transact(session, (sequence, 1), Transaction::new().add("n", 1));
     let first = Outcome::Transacted { at: Index(2), result: done(2, 1) };
     assert_eq!(log.apply(0, add(1)), first);
@@ -116,13 +116,13 @@ fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
         log.apply(0, transact(session, (1, 1), Transaction::new().add("n", 2))),
         refused(SessionError::NumberTaken)
     );
-    assert_eq!(log.run(0, session, (1, 1), put("n", "1")), refused(SessionError::NumberTaken));
-    log.run(0, session, (2, 1), put("a", "x"));
+    assert_eq!(log.write(0, session, (1, 1), put("n", "1")), refused(SessionError::NumberTaken));
+    log.write(0, session, (2, 1), put("a", "x"));
     assert_eq!(log.apply(0, add(2)), refused(SessionError::NumberTaken));
-    let mut restored = Log { map: restore(&whole(&log.map.image()), 7).unwrap() };
+    let mut restored = Log { map: restore_in_chunks(&snapshot_bytes(&log.map.image()), 7).unwrap() };
     assert_eq!(restored.apply(0, add(1)), first);
     assert_eq!(restored.apply(0, add(2)), refused(SessionError::NumberTaken), "a write's number");
-    assert_eq!(restored.run(0, session, (1, 1), put("n", "1")), refused(SessionError::NumberTaken));
+    assert_eq!(restored.write(0, session, (1, 1), put("n", "1")), refused(SessionError::NumberTaken));
     assert_eq!(restored.value("n"), Some(b"1".to_vec()));
 }
 
@@ -131,14 +131,14 @@ fn a_duplicate_transaction_is_executed_once_even_after_a_snapshot_restore() {
 #[test]
 fn snapshots_switch_to_format_version_2_at_the_first_transaction() {
     let mut log = Log::new(SMALL_LIMITS);
-    log.once(put("a", "x"));
-    assert_eq!(whole(&log.map.image())[0], 1);
+    log.write_in_new_session(put("a", "x"));
+    assert_eq!(snapshot_bytes(&log.map.image())[0], 1);
     let _unmet = log.transact(Transaction::new().when(Condition::absent("a")));
-    let content = whole(&log.map.image());
+    let content = snapshot_bytes(&log.map.image());
     assert_eq!(content[0], 2);
-    let mut restored = Log { map: restore(&content, 9).unwrap() };
-    restored.once(put("a", "y"));
-    assert_eq!(whole(&restored.map.image())[0], 2);
+    let mut restored = Log { map: restore_in_chunks(&content, 9).unwrap() };
+    restored.write_in_new_session(put("a", "y"));
+    assert_eq!(snapshot_bytes(&restored.map.image())[0], 2);
 }
 
 #[test]
@@ -158,15 +158,15 @@ fn every_transaction_result_round_trips_through_the_session_cache() {
         | AbortReason::TooMany
         | AbortReason::Outside => (),
     };
-    let results = reasons.map(|why| undone(7, why)).into_iter();
+    let results = reasons.map(|why| aborted(7, why)).into_iter();
     let unmet = Ok(Transacted::Unmet { condition: 3, current: 9 });
     for result in results.chain([done(5, i64::MIN), done(5, 9), unmet]) {
         let kept = CachedReply::from(result);
-        assert!(kept.is_known(2) && !kept.is_known(1));
-        assert_eq!((kept.transacted(), kept.reply()), (Some(result), None));
+        assert!(kept.is_valid_in_format(2) && !kept.is_valid_in_format(1));
+        assert_eq!((kept.to_transaction_result(), kept.to_reply()), (Some(result), None));
     }
-    assert!(!CachedReply { kind: 11, first: 0, second: 0 }.is_known(2));
-    assert!(!CachedReply { kind: 12, first: 0, second: 0 }.is_known(2));
+    assert!(!CachedReply { kind: 11, first: 0, second: 0 }.is_valid_in_format(2));
+    assert!(!CachedReply { kind: 12, first: 0, second: 0 }.is_valid_in_format(2));
 }
 
 #[test]
@@ -176,7 +176,7 @@ fn transactions_over_the_limits_on_parts_bytes_or_counted_pairs_are_refused() {
     assert_eq!(many(1_025).check(&Limits::default()), Err(TransactionError::Parts { found: 1_025 }));
     let mut log = Log::new(Limits::default());
     assert_eq!(log.transact(many(1_024)), done(2, 1_024));
-    assert_eq!(log.transact(many(1_025)), undone(0, AbortReason::Outside));
+    assert_eq!(log.transact(many(1_025)), aborted(0, AbortReason::Outside));
 
     let count = |pairs| Condition::Count { keys: Keys::prefix(""), pairs: 0..=pairs, since: 0 };
     let counts = |number, pairs| (0..number).fold(Transaction::new(), |all, _| all.when(count(pairs)));
@@ -192,15 +192,15 @@ fn transactions_over_the_limits_on_parts_bytes_or_counted_pairs_are_refused() {
     assert_eq!(Transaction::new().put("", "").check(&SMALL_LIMITS), Err(LimitError::KeyEmpty.into()));
 
     // One long value that is stored over and over would be copied each time.
-    log.once(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
+    log.write_in_new_session(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
     let append = Transaction::new().append("long", "").append("long", "");
-    assert_eq!(log.transact(append), undone(1, AbortReason::TooLong));
+    assert_eq!(log.transact(append), aborted(1, AbortReason::TooLong));
     for number in 0..1_025 {
         log.map.pairs.put(format!("many/{number}").as_bytes(), b"", 1).unwrap();
     }
     let clear = || Transaction::new().clear(Keys::prefix("many/"));
-    assert_eq!(log.transact(clear()), undone(0, AbortReason::TooMany));
-    log.once(delete("many/7"));
+    assert_eq!(log.transact(clear()), aborted(0, AbortReason::TooMany));
+    log.write_in_new_session(delete("many/7"));
     let version = log.map.applied().index.0 + 2;
     assert_eq!(log.transact(clear()), done(version, 1_024));
 }
@@ -237,7 +237,7 @@ fn every_transaction_within_the_limits_fits_into_a_proposal() {
 #[test]
 fn a_conditional_read_enforces_its_conditions_and_its_size_limit() {
     let mut log = Log::new(Limits::default());
-    log.once(put("a", "x"));
+    log.write_in_new_session(put("a", "x"));
     let keys = |keys: &[&str]| Wanted::Keys(keys.iter().map(|key| WantedKey(bytes(key))).collect());
     let select = |condition, wanted| Select { conditions: vec![condition], wanted };
     let found = log.map.select(&select(Condition::at("a", 2), keys(&["b", "a"])), LogTime(0)).unwrap();
@@ -253,7 +253,7 @@ fn a_conditional_read_enforces_its_conditions_and_its_size_limit() {
             .unwrap(),
         Selected::Page(page)
     );
-    log.once(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
+    log.write_in_new_session(Command::Put { key: bytes("long"), value: Bytes::from(vec![0; 1 << 20]) });
     let long = |times| keys(&vec!["long"; times]);
     assert!(matches!(
         log.map.select(&select(Condition::present("a"), long(2)), LogTime(0)).unwrap(),
@@ -270,7 +270,7 @@ fn many_pairs_stored_by_one_transaction_round_trip_through_a_snapshot() {
     let mut log = Log::new(Limits::default());
     let many = (0..1_000).fold(Transaction::new(), |all, number| all.put(format!("{number}"), ""));
     assert_eq!(log.transact(many), done(2, 0));
-    let restored = restore(&whole(&log.map.image()), 100).unwrap();
+    let restored = restore_in_chunks(&snapshot_bytes(&log.map.image()), 100).unwrap();
     assert_eq!((restored.len(), restored.digest().unwrap()), (1_000, log.map.digest().unwrap()));
 }
 
@@ -305,11 +305,11 @@ fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
         Ok(Transacted::Done { number: 0, .. })
     ));
     let _sum = log.transact(Transaction::new().add_for("n", 1, seconds(9)));
-    log.once(append("n", "0"));
+    log.write_in_new_session(append("n", "0"));
     assert_eq!((log.version("a"), log.map.ttls_len()), (version, 2), "the same version");
     log.apply(2_000, Request::Tick);
     assert_eq!((log.value("a"), log.value("n")), (Some(b"1".to_vec()), None));
-    log.once(put("a", "2"));
+    log.write_in_new_session(put("a", "2"));
     assert_eq!(log.map.next_key_expiry(), None, "a put clears the TTL");
     let _done = log.transact(Transaction::new().put_for("a", "3", seconds(1)).keep("a"));
     assert_eq!(log.map.next_key_expiry(), None);
@@ -319,20 +319,23 @@ fn a_ttl_is_changed_by_touch_and_put_but_not_by_add_or_append() {
 fn a_snapshot_keeps_ttls_and_is_rejected_if_a_ttl_has_no_key() {
     let mut log = Log::new(SMALL_LIMITS);
     let _done = log.transact(Transaction::new().put_for("a", "x", seconds(2)).put_for("b", "y", seconds(3)));
-    let content = whole(&log.map.image());
-    let restored = restore(&content, 7).unwrap();
+    let content = snapshot_bytes(&log.map.image());
+    let restored = restore_in_chunks(&content, 7).unwrap();
     assert_eq!(
         (restored.next_key_expiry(), restored.digest().unwrap()),
         (log.map.next_key_expiry(), log.map.digest().unwrap())
     );
     let mut other = content.clone();
     *other.last_mut().unwrap() = b'c';
-    assert!(matches!(restore(&other, 99), Err(RestoreError::Damaged { what: "TTL of an absent key", .. })));
+    assert!(matches!(
+        restore_in_chunks(&other, 99),
+        Err(RestoreError::Damaged { what: "TTL of an absent key", .. })
+    ));
     for bit in 0..content.len() * 8 {
         let mut flipped = content.clone();
         flipped[bit / 8] ^= 1 << (bit % 8);
-        if let Ok(map) = restore(&flipped, 100) {
-            assert!(whole(&map.image()) == flipped, "bit {bit} was overlooked");
+        if let Ok(map) = restore_in_chunks(&flipped, 100) {
+            assert!(snapshot_bytes(&map.image()) == flipped, "bit {bit} was overlooked");
         }
     }
 }

@@ -9,15 +9,15 @@ const NUMBERS: [u64; 8] = [0, 250, 251, 0xFFFF, 0x1_0000, 0xFFFF_FFFF, 0x1_0000_
 const ROOMY_LIMITS: Limits = Limits { key_bytes: 64, value_bytes: 64, ..SMALL_LIMITS };
 
 /// Asserts that the zero-copy decoder and serde agree on these bytes.
-fn check(bytes: &[u8]) {
+fn assert_decoders_agree(bytes: &[u8]) {
     let expected = Proposal::decode(bytes, &ROOMY_LIMITS).ok().filter(|it| it.request.id().is_some());
     let read = WriteRef::read_proposal(bytes, &ROOMY_LIMITS);
     assert_eq!(read.map(|(at, write)| Proposal { at, request: write.into() }), expected, "{bytes:?}");
     let Some(((at, write), Proposal { request, .. })) = read.zip(expected) else { return };
-    assert_eq!(write.payload(1, at), [&[1], bytes].concat());
+    assert_eq!(write.to_entry_payload(1, at), [&[1], bytes].concat());
     assert_eq!(Some(write.operation.fingerprint()), request.fingerprint());
     if let Request::Transact { transact: Transact { transaction, .. }, .. } = request {
-        assert!(write.operation.length() <= transaction.length_bound());
+        assert!(write.operation.length() <= transaction.encoded_length_bound());
         for limits in [SMALL_LIMITS, ROOMY_LIMITS, Limits { key_bytes: 20, value_bytes: 1, ..SMALL_LIMITS }] {
             assert_eq!(write.operation.check(&limits), transaction.check(&limits), "{transaction:?}");
         }
@@ -30,7 +30,7 @@ fn encoded(at: u64, request: Request) -> Vec<u8> {
     out
 }
 
-fn writes() -> Vec<Vec<u8>> {
+fn encoded_sample_writes() -> Vec<Vec<u8>> {
     let commands = [put("key", "value"), append("k", ""), delete("key"), put("", "")];
     let swaps = NUMBERS.map(|version| compare_and_put("key", version, "v"));
     let commands = commands.into_iter().chain(swaps).zip(NUMBERS.into_iter().cycle());
@@ -41,11 +41,11 @@ fn writes() -> Vec<Vec<u8>> {
         encoded(number, Request::Write { owner: ALICE, write })
     };
     let transact = |transaction| encoded(300, transact(SessionId(1), (2, 1), transaction));
-    commands.map(write).chain(transactions().map(transact)).collect()
+    commands.map(write).chain(sample_transactions().map(transact)).collect()
 }
 
 /// Every kind of condition and step.
-fn transactions() -> [Transaction; 6] {
+fn sample_transactions() -> [Transaction; 6] {
     let (new, ttl) = (Transaction::new, std::time::Duration::from_millis(300));
     let range = |end: Option<&str>| Keys::Range { start: bytes("a"), end: end.map(bytes) };
     let count = |keys, most| Condition::Count { keys, pairs: 1..=most, since: 300 };
@@ -61,29 +61,29 @@ fn transactions() -> [Transaction; 6] {
 
 #[test]
 fn the_zero_copy_decoder_accepts_every_write_and_no_other_request() {
-    for bytes in writes() {
+    for bytes in encoded_sample_writes() {
         assert!(WriteRef::read_proposal(&bytes, &ROOMY_LIMITS).is_some(), "{bytes:?}");
-        check(&bytes);
+        assert_decoders_agree(&bytes);
     }
     let (owner, session) = (ALICE, SessionId(7));
     for other in [Request::Open { owner }, Request::Close { owner, session }, Request::Tick] {
-        check(&encoded(1, other));
+        assert_decoders_agree(&encoded(1, other));
     }
 }
 
 #[test]
 fn the_zero_copy_and_serde_decoders_reject_the_same_bytes() {
-    for bytes in writes() {
-        (0..bytes.len()).for_each(|cut| check(&bytes[..cut]));
-        check(&[&bytes[..], &[0]].concat());
+    for bytes in encoded_sample_writes() {
+        (0..bytes.len()).for_each(|cut| assert_decoders_agree(&bytes[..cut]));
+        assert_decoders_agree(&[&bytes[..], &[0]].concat());
         for at in 0..bytes.len() {
             let (before, after) = (&bytes[..at], &bytes[at + 1..]);
-            (0..=255).for_each(|byte| check(&[before, &[byte], after].concat()));
+            (0..=255).for_each(|byte| assert_decoders_agree(&[before, &[byte], after].concat()));
             // The same number in more bytes than it needs.
             for (mark, length) in [(251, 2), (252, 4), (253, 8), (254, 16)] {
                 let mut long = vec![0; length];
                 long[0] = bytes[at];
-                check(&[before, &[mark], &long, after].concat());
+                assert_decoders_agree(&[before, &[mark], &long, after].concat());
             }
         }
     }
@@ -99,7 +99,7 @@ fn an_oversized_write_is_rejected_by_the_zero_copy_and_serde_decoders() {
     let mut out = Vec::new();
     let proposal = Proposal { at: LogTime(1), request: Request::Write { owner: ALICE, write } };
     proposal.encode_into(&mut out, &Limits::default()).unwrap();
-    check(&out);
+    assert_decoders_agree(&out);
     assert!(WriteRef::read_proposal(&out, &Limits::default()).is_some());
 }
 
@@ -120,8 +120,8 @@ fn a_transaction_with_too_many_steps_is_rejected_by_the_zero_copy_and_serde_deco
 #[test]
 fn applying_an_encoded_entry_equals_applying_its_decoded_proposal() {
     let (mut one, mut other) = (Log::new(SMALL_LIMITS), Log::new(SMALL_LIMITS));
-    let session = one.open(0, ALICE);
-    assert_eq!(other.open(0, ALICE), session);
+    let session = one.open_session(0, ALICE);
+    assert_eq!(other.open_session(0, ALICE), session);
     let commands = [put("a", "x"), append("a", "yz"), compare_and_put("a", 3, "w"), delete("a"), delete("a")];
     for (sequence, command) in (1..).zip(commands) {
         let request = Request::Write {
@@ -129,11 +129,11 @@ fn applying_an_encoded_entry_equals_applying_its_decoded_proposal() {
             write: Write { id: RequestId { session, sequence, acked_below: 1 }, command },
         };
         let expected = one.apply(sequence, request.clone());
-        let next = other.next();
+        let next = other.next_position();
         assert_eq!(other.map.apply_bytes(next, &encoded(sequence, request), |_, _| {}).unwrap(), expected);
     }
     assert_eq!(one.map.digest().unwrap(), other.map.digest().unwrap());
-    let next = other.next();
+    let next = other.next_position();
     assert!(other.map.apply_bytes(next, &[1, 9], |_, _| {}).is_err());
     assert_eq!(
         one.map.digest().unwrap(),

@@ -87,7 +87,7 @@ impl<H: Host> Driver<H> {
 impl<H> RefUnwindSafe for Driver<H> {}
 
 impl<H: Host + Send> InlineReplica for Driver<H> {
-    fn run_after(&self, submit: &mut dyn FnMut()) {
+    fn submit_and_serve(&self, submit: &mut dyn FnMut()) {
         let Some(mut stand_in) = self.shared.inbox.stand_in() else { return submit() };
         submit();
         stand_in.is_done = self.take_turns();

@@ -92,7 +92,7 @@ impl<F: Fs> Effects for LiveHost<F> {
     }
 
     fn lend(&mut self, lent: Option<LentMap>) {
-        self.shared.shelf.put(lent);
+        self.shared.shelf.set_lent_map(lent);
     }
 
     fn start(&mut self, job: Job) {
@@ -180,7 +180,7 @@ impl<F: Fs> Observation for LiveHost<F> {
     }
 
     fn lent_reads(&self) -> u64 {
-        self.shared.shelf.reads()
+        self.shared.shelf.reads_served()
     }
 
     fn wall_clock_ms(&self) -> Option<u64> {

@@ -32,7 +32,7 @@ pub(in crate::node) fn start(clerk: Clerk, shared: Arc<Shared>) -> mpsc::Sender<
 }
 
 async fn ask(clerk: &Clerk, Question { joiner, connected }: Question) -> Option<LeaderAnswer> {
-    connected.into_iter().for_each(|address| clerk.meet(&address.into()));
+    connected.into_iter().for_each(|address| clerk.add_server(&address.into()));
     match joiner {
         Some(joiner) => {
             clerk.admin_request_once(AdminRequest::Join(joiner)).await.ok()?.map(LeaderAnswer::NotGranted)

@@ -87,15 +87,15 @@ struct ToClerk {
 
 impl ReplyTo for ToClerk {
     fn reply(&self, response: Response) {
-        self.events.responses([response]);
+        self.events.deliver_responses([response]);
     }
 
     fn reply_all(&self, responses: &mut dyn Iterator<Item = Response>) {
-        self.events.responses(responses);
+        self.events.deliver_responses(responses);
     }
 
     fn node_ended(&self, has_answered_all: bool) {
-        if has_answered_all { self.events.closed() } else { self.events.on_closed() }
+        if has_answered_all { self.events.on_node_stopped() } else { self.events.on_closed() }
     }
 }
 

@@ -112,7 +112,7 @@ impl Limited<'_> {
             }
             Query::WatchRequest(watch) | Query::Entry { watch, .. } => self.range(&watch.keys, Access::Read),
             Query::Snapshot(request) => {
-                let (keys, scan) = request.reads();
+                let (keys, scan) = request.keys_and_scan();
                 keys.iter().try_for_each(|key| self.key(&key.0, Access::Read))?;
                 scan.map_or(Ok(()), |scan| self.range(&scan.keys, Access::Read))
             }
@@ -164,7 +164,8 @@ impl Limited<'_> {
 
     /// A range is refused whole, never filtered: a partial result would pass for a complete one.
     fn range(self, keys: &Keys, access: Access) -> Result<(), Refusal> {
-        self.any(access, |prefix| keys.is_within(prefix)).ok_or_else(|| denied(keys.first(), true, access))
+        self.any(access, |prefix| keys.is_within_prefix(prefix))
+            .ok_or_else(|| denied(keys.start_key(), true, access))
     }
 
     fn any(self, access: Access, covers: impl Fn(&[u8]) -> bool) -> Option<()> {
@@ -269,7 +270,7 @@ mod tests {
             (new().put("a/k", "").add("b/k", 1), false),
             (new().clear(Keys::Range { start: "a/".into(), end: None }), false),
         ] {
-            let batch = WriteBatch::of_transactions(first, &[new().add("a/n", 1), last]).unwrap();
+            let batch = WriteBatch::from_transactions(first, &[new().add("a/n", 1), last]).unwrap();
             assert_eq!(may_ask(&role, &Ask::WriteBatch(batch.clone())), may, "{batch:?}");
         }
     }
@@ -292,7 +293,7 @@ mod tests {
             for end in bounds.into_iter().filter(|end| *end > start).map(Some).chain([None]) {
                 let range = Keys::Range { start: start.into(), end: end.map(Bytes::from) };
                 let is_inside = keys().all(|key| !range.contains(&key) || key.starts_with(prefix));
-                assert_eq!(range.is_within(prefix), is_inside, "{range:?} in {prefix:?}");
+                assert_eq!(range.is_within_prefix(prefix), is_inside, "{range:?} in {prefix:?}");
             }
         }
     }

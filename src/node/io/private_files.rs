@@ -53,7 +53,7 @@ impl<F: Fs> StateFiles<F> {
 
     /// Records the leased keys of an image, before its snapshot is written. That syncs the directory.
     pub(in crate::node) fn store_leased(&self, image: &Image) {
-        let mut leased = image.leased().peekable();
+        let mut leased = image.leased_keys().peekable();
         if leased.peek().is_some() {
             self.replace_or_warn(LEASES, &encode_leases(self.disk(), image.applied().index, leased));
         }
@@ -67,7 +67,7 @@ impl<F: Fs> StateFiles<F> {
         }
         let found = self.decoded(LEASES, LEASES_BYTES_MAX, decode_leases);
         if let Some((_, leased)) = found.filter(|(index, _)| *index >= map.applied_index()) {
-            leased.iter().for_each(|key| map.recall_leased(key));
+            leased.iter().for_each(|key| map.restore_leased_key(key));
         }
     }
 }

@@ -77,12 +77,12 @@ async fn first_responder(endpoint: &ClientEndpoint, address: &Address) -> Result
 }
 
 async fn responder(endpoint: ClientEndpoint, socket: SocketAddr) -> Result<Responder, Error> {
-    let mut conversation = Conversation::begin(socket, endpoint, TIMEOUT).await?;
+    let mut conversation = Conversation::connect(socket, endpoint, TIMEOUT).await?;
     let unexpected = || Error::Protocol("the response is of another kind than the request".into());
-    let Answer::Status(status) = conversation.ask(Ask::Status).await? else { return Err(unexpected()) };
+    let Answer::Status(status) = conversation.request(Ask::Status).await? else { return Err(unexpected()) };
     let (incarnation, cluster_id) = match conversation.is_since_0_3() {
         false => (Incarnation { id: status.id, disk: ANY_DISK }, None),
-        true => match conversation.ask(Ask::ClusterInfo).await? {
+        true => match conversation.request(Ask::ClusterInfo).await? {
             Answer::ClusterInfo(info) => {
                 (Incarnation { id: NodeId(info.node), disk: info.disk }, info.cluster_id)
             }

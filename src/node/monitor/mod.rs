@@ -76,7 +76,7 @@ impl Monitor {
     /// # Errors
     /// As [`report`](Self::report).
     pub async fn readiness(&self) -> Result<Readiness> {
-        self.clerk.readiness_of(|| self.report(), READINESS_TIMEOUT).await
+        self.clerk.check_readiness(|| self.report(), READINESS_TIMEOUT).await
     }
 
     /// This node's metrics in the Prometheus text format 0.0.4, which can be appended to an application's own. Needs the feature

@@ -156,7 +156,7 @@ impl Replica {
             Err(BatchError::Table(_)) => {
                 sometimes!("a batch of entries went to a job");
                 let (map, entries, keys_max) =
-                    (self.map.blocking(), commands.cloned().collect(), self.tables.sizes.batch_keys);
+                    (self.map.blocking_clone(), commands.cloned().collect(), self.tables.sizes.batch_keys);
                 host.start(Job::Tables(TableJob::Apply(
                     ApplyBatch { map, entries, tree_bytes_max, keys_max }.into(),
                 )));
@@ -203,7 +203,10 @@ impl Replica {
             .for_each(|entry| self.membership.before_command(entry, &self.map, &mut self.raft, host));
         self.withdraw(host);
         let before = self.map.advance_to(applied.map);
-        applied.changes.after(0).for_each(|(index, key, effect)| self.watches.changed(index, key, effect));
+        applied
+            .changes
+            .changes_after(0)
+            .for_each(|(index, key, effect)| self.watches.changed(index, key, effect));
         self.count_span_transactions(applied.span_transactions);
         self.lend(host);
         let (mut unsent, Self { watches, waiting, stages, .. }) = (Unsent::new(host), self as &mut Self);
@@ -250,13 +253,13 @@ impl Replica {
         let position = entry.position;
         match entry::kind(&entry.payload).map_err(|error| undecodable(entry, &error))? {
             Kind::NoOp => {
-                self.map.skip(position);
+                self.map.skip_entry(position);
                 if self.soft.role == RoleKind::Leader && position.term == self.soft.term {
                     // All entries of earlier terms are applied: log time continues from the latest of them.
                     self.expiry.lead_from(now, self.map.log_time());
                 }
             }
-            Kind::Bootstrap | Kind::Configuration => self.map.skip(position),
+            Kind::Bootstrap | Kind::Configuration => self.map.skip_entry(position),
             Kind::Command | Kind::Span => {
                 self.membership.before_command(entry, &self.map, &mut self.raft, host);
                 let Self { map, watches, waiting, stages, .. } = self;

@@ -72,7 +72,7 @@ pub(super) fn apply_commands(
         let outcome = map.apply_from_span(position, &span, place, changed).map_err(BatchError::Table)?;
         results.outcome(position, outcome);
     }
-    Ok(span.transactions())
+    Ok(span.transaction_count())
 }
 
 pub(super) fn undecodable(entry: &Entry, what: &dyn std::fmt::Display) -> StopReason {
@@ -135,7 +135,7 @@ struct Kept {
 impl Results for Kept {
     fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
         self.bytes += key.len() + if let Effect::Stored(value) = effect { value.len() } else { 0 };
-        self.changes.note(index, key, effect);
+        self.changes.record_change(index, key, effect);
     }
 
     fn outcome(&mut self, position: Position, outcome: Outcome) {

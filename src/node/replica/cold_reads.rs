@@ -84,7 +84,7 @@ impl Replica {
             is_linearizable: false,
             clock,
         };
-        let (ticket, state) = (self.cold_reads.add(pending), state.blocking(&query).into());
+        let (ticket, state) = (self.cold_reads.add(pending), state.blocking_clone_for(&query).into());
         self.counts.cold_reads += 1;
         host.start(Job::Tables(TableJob::Read { ticket, state, query }));
     }
@@ -124,7 +124,7 @@ impl Replica {
         }
         sometimes!("a write near the quota waited for a reader");
         let (ticket, map) =
-            (self.cold_reads.add(Pending::Write(origin, request.clone().into())), self.map.blocking());
+            (self.cold_reads.add(Pending::Write(origin, request.clone().into())), self.map.blocking_clone());
         host.start(Job::Tables(TableJob::Try { ticket, map: map.into(), request }));
         Ok(())
     }

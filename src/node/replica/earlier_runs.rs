@@ -85,10 +85,10 @@ impl Replica {
             propose(Request::Close { owner, session })?;
         }
         // Deletes need a session, for which the table must have room.
-        if map.sessions_len() <= REMOVED_PER_ROUND && map.leased().next().is_some() {
+        if map.sessions_len() <= REMOVED_PER_ROUND && map.leased_keys().next().is_some() {
             let owner = Owner::default();
             let session = SessionId(propose(Request::Open { owner })?.index.0);
-            for (sequence, (key, _)) in (1..).zip(map.leased().take(REMOVED_PER_ROUND)) {
+            for (sequence, (key, _)) in (1..).zip(map.leased_keys().take(REMOVED_PER_ROUND)) {
                 let id = RequestId { session, sequence, acked_below: sequence };
                 propose(Request::Write { owner, write: Write { id, command: Command::Delete { key } } })?;
             }

@@ -92,7 +92,7 @@ impl Expiry {
         let checkpoint = key_expiry
             .filter(|_| self.duties.writes_log_time)
             .map(|_| LogTime(logged.saturating_add(unwritten)));
-        let session_expiry = map.next_expiry().filter(|_| self.duties.expires_sessions);
+        let session_expiry = map.next_session_expiry().filter(|_| self.duties.expires_sessions);
         [key_expiry, checkpoint, session_expiry].into_iter().flatten().min()
     }
 

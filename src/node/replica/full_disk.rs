@@ -14,7 +14,7 @@ const VOIDS_MAX: u32 = 4_096;
 impl Replica {
     /// Answers a retry from its session's cached reply, if there is one. Returns whether there was.
     pub(super) fn answer_from_session(&self, asker: Asker, request: &Request, host: &mut impl Host) -> bool {
-        let Some(outcome) = self.map.recall(request) else { return false };
+        let Some(outcome) = self.map.cached_outcome(request) else { return false };
         sometimes!("a write came again on a full disk and was answered from its session");
         host.reply(asker.client, Response { id: asker.id, body: answer_to(outcome) });
         true
@@ -30,7 +30,7 @@ impl Replica {
             return Err(Refusal::NoSpace);
         }
         self.propose_span(host);
-        let payload = void.payload(COMMAND, self.map.log_time()).into();
+        let payload = void.to_entry_payload(COMMAND, self.map.log_time()).into();
         let position = self.raft.propose_past_bound(payload).map_err(|error| match error {
             ProposeError::NotLeader { .. } => self.not_leader(),
             ProposeError::Busy { .. }

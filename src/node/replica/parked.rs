@@ -126,7 +126,7 @@ impl ParkedRequests {
 }
 
 fn prefix(watch: &WatchRequest) -> &[u8] {
-    let shared = watch.keys.shared();
+    let shared = watch.keys.common_prefix();
     shared.get(..PREFIX_BYTES).unwrap_or(shared)
 }
 

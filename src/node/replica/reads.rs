@@ -107,7 +107,7 @@ impl Replica {
 
     pub(super) fn answer_reads(&mut self, now: Duration, host: &mut impl Host) {
         let applied = self.map.applied().index;
-        self.read_snapshots.keep_within_memory(&mut self.map);
+        self.read_snapshots.enforce_memory_limit(&mut self.map);
         self.waiting.applied(applied);
         if applied >= self.found {
             self.waiting.found_is_applied();
@@ -189,14 +189,19 @@ impl Replica {
             Query::Select(select) => {
                 let selected = self.map.select(select, self.ttl_clock())?;
                 let pages = selected.bytes() * PAGE_COST / PAGE_BYTES as usize;
-                (1 + select.cost() + pages, Answer::Selected { index, selected })
+                (1 + select.pairs_examined() + pages, Answer::Selected { index, selected })
             }
-            Query::WatchRequest(watch) => {
-                (PAGE_COST, Answer::WatchResponse(Box::new(self.map.watch(self.watches.history(), watch)?)))
-            }
+            Query::WatchRequest(watch) => (
+                PAGE_COST,
+                Answer::WatchResponse(Box::new(self.map.serve_watch(self.watches.history(), watch)?)),
+            ),
             Query::Entry { watch, skip } => (
                 2 * PAGE_COST,
-                Answer::WatchResponse(Box::new(self.map.watch_entry(self.watches.history(), watch, *skip))),
+                Answer::WatchResponse(Box::new(self.map.watch_entry_part(
+                    self.watches.history(),
+                    watch,
+                    *skip,
+                ))),
             ),
             Query::Snapshot(request) => {
                 let cost = if matches!(**request, SnapshotRequest::Read(..)) { PAGE_COST } else { 1 };

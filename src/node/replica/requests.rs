@@ -56,7 +56,7 @@ impl Replica {
                     let refusal = Refusal::TooLarge { what: error.to_string() };
                     return host.reply(client, Response { id, body: Err(refusal) });
                 }
-                Writes::Batch(owner, WriteBatch::of_one(&transact))
+                Writes::Batch(owner, WriteBatch::from_one_transaction(&transact))
             }
             Ask::Read(query)
             | Ask::Stale(query)

@@ -358,7 +358,7 @@ impl Replica {
         for Arrived { from, term, snapshot, configuration, map, .. } in &self.arrived {
             // Changes need the tables before them, also if another of these snapshots is installed first.
             let can_stack_on = |other: &Arrived| other.map.has_tables() || map.lacks_tables_through() == 0;
-            if !map.can_stack_on(&self.map) || !self.arrived.iter().all(can_stack_on) {
+            if !map.can_stack_on_tables_of(&self.map) || !self.arrived.iter().all(can_stack_on) {
                 continue;
             }
             let (mut from, mut term) = (*from, *term);
@@ -423,7 +423,8 @@ impl Replica {
     }
 
     pub(super) fn restore(&mut self, snapshot: SnapshotId, host: &mut impl Host) -> Result<(), StopReason> {
-        let is_it = |arrived: &Arrived| arrived.snapshot == snapshot && arrived.map.can_stack_on(&self.map);
+        let is_it =
+            |arrived: &Arrived| arrived.snapshot == snapshot && arrived.map.can_stack_on_tables_of(&self.map);
         let found = self.arrived.iter().position(is_it);
         let found = found.map(|at| self.arrived.swap_remove(at));
         let Some(mut arrived) = found else {
@@ -434,7 +435,7 @@ impl Replica {
         };
         self.watches.skip_to(self.map.applied().index.0, snapshot.position.index.0);
         self.read_snapshots.clear();
-        arrived.map.stack_on(&self.map);
+        arrived.map.stack_on_tables_of(&self.map);
         let old = std::mem::replace(&mut self.map, arrived.map);
         host.start(Job::Discard { map: old });
         self.snapshot.latest = Some(snapshot);

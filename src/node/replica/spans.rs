@@ -26,7 +26,7 @@ impl OpenSpan {
         let count = self.writes.count() + 1;
         count as u64 <= SPAN_MAX
             && self.amplifying_writes > 0
-            && entry::span_len(count, self.writes.bytes_with(operation)) as u64 <= self.room
+            && entry::span_len(count, self.writes.bytes_bound_with(operation)) as u64 <= self.room
     }
 }
 
@@ -49,12 +49,12 @@ impl Replica {
                 (self.raft.room_for_span(), self.accounting.tightest.amplifying_writes);
         }
         if !(may_join && self.span.has_room(write.operation)) {
-            return self.append_alone(write.payload(COMMAND, at).into(), host);
+            return self.append_alone(write.to_entry_payload(COMMAND, at).into(), host);
         }
         self.span.writes.push(at, write);
         // Under the automatic quota of its memory, no member has tables.
         if self.map.has_tables() || self.raft.configuration().quota.is_some() {
-            self.span.amplifying_writes -= usize::from(write.operation.is_amplifying());
+            self.span.amplifying_writes -= usize::from(write.operation.may_amplify_writes());
         }
         let index = Index(self.raft.last_index().0 + self.span.writes.count() as u64);
         Ok(Position { index, term: self.soft.term })
@@ -70,13 +70,13 @@ impl Replica {
     /// Proposes the open span, if there is one. A single write becomes an ordinary entry.
     pub(super) fn propose_span(&mut self, host: &mut impl Host) {
         let writes = &mut self.span.writes;
-        let payload = match writes.only() {
+        let payload = match writes.single_write() {
             None if writes.count() == 0 => return,
             None => {
                 sometimes!("several writes shared an entry");
                 entry::span_of(writes.count(), writes.bytes())
             }
-            Some((at, write)) => write.payload(COMMAND, at).into(),
+            Some((at, write)) => write.to_entry_payload(COMMAND, at).into(),
         };
         writes.clear();
         let proposed = self.append_payload(payload);

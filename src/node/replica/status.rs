@@ -55,8 +55,8 @@ impl Counts {
         *match ask {
             Ask::Write(_) => &mut self.writes,
             Ask::WriteBatch(batch) => {
-                self.writes += (batch.count() - batch.transactions()) as u64;
-                self.transactions += batch.transactions() as u64;
+                self.writes += (batch.count() - batch.transaction_count()) as u64;
+                self.transactions += batch.transaction_count() as u64;
                 &mut self.write_batches
             }
             Ask::Transact(_) => &mut self.transactions,
@@ -156,7 +156,7 @@ impl Replica {
             ("map_lives_now", self.map.ttls_len() as u64),
             ("map_read_snapshots_now", self.read_snapshots.count() as u64),
             ("map_read_snapshot_bytes_now", self.read_snapshots.bytes(&self.map)),
-            ("map_history_since", self.watches.history().since()),
+            ("map_history_since", self.watches.history().complete_after()),
         ];
         let own = own
             .into_iter()

@@ -118,7 +118,7 @@ impl Replica {
         }
         let growth = self.map.ttl_growth(operation);
         let half_share = self.accounting.tightest.ttl_bytes;
-        let quota = if operation.is_lock() { half_share * 2 } else { self.ttl_limit(half_share) };
+        let quota = if operation.is_lock_request() { half_share * 2 } else { self.ttl_limit(half_share) };
         let used = self.map.ttl_bytes();
         if growth == 0 || used + self.accounting.reserved_for_ttls() + growth <= quota {
             return Ok(growth);

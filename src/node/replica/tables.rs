@@ -280,7 +280,7 @@ impl Replica {
         let Some(frozen) = self.map.replace_frozen(&table) else { return self.retire([table]) };
         self.snapshot.flushed();
         self.counts.tables_written += 1;
-        self.read_snapshots.tree_was_written(&frozen, &self.map, self.tables.sizes.held_tree_bytes);
+        self.read_snapshots.on_frozen_tree_written(&frozen, &self.map, self.tables.sizes.held_tree_bytes);
         host.start(Job::Tables(TableJob::Discard(frozen)));
     }
 

@@ -16,7 +16,7 @@ pub(super) use self::queue::Turns;
 use self::queue::{HeldWrite, KeySet};
 use super::pending::ReadWaiter;
 use super::{Asker, ClientId, Host, Replica};
-use crate::kv::{Owner, RequestId, Select, Step, Wanted, pushed_under};
+use crate::kv::{Owner, RequestId, Select, Step, Wanted, pushed_keys_range};
 use crate::raft::RoleKind;
 use crate::wire::client::{Answer, Ask, Query, Refusal, Request, Response};
 use crate::wire::turn::{OUTRUN_BY, Ticket, TurnRequest};
@@ -167,7 +167,7 @@ fn number_of(ask: &Ask) -> Option<RequestId> {
     match ask {
         Ask::Write(write) => Some(write.id),
         Ask::Transact(transact) => Some(transact.id),
-        Ask::WriteBatch(batch) => Some(batch.id(0)),
+        Ask::WriteBatch(batch) => Some(batch.request_id_at(0)),
         _ => None,
     }
 }
@@ -185,7 +185,7 @@ fn changed_by(ask: &Ask) -> KeySet {
                     | Step::Delete { key }
                     | Step::Add { key, .. }
                     | Step::Replace { key, .. } => changed.add_key(key.clone()),
-                    Step::Insert { prefix, .. } => changed.add_range(pushed_under(prefix)),
+                    Step::Insert { prefix, .. } => changed.add_range(pushed_keys_range(prefix)),
                     Step::Clear { keys } => changed.add_range(keys.clone()),
                     Step::Touch { .. } => {}
                 }

@@ -34,7 +34,7 @@ pub(super) struct Source<'a> {
 impl Watches {
     pub(super) fn new(history_bytes: usize, applied: u64) -> Self {
         let mut history = History::new(history_bytes / 4);
-        history.begin_at(applied);
+        history.reset_at(applied);
         Self { history, history_bytes, parked: ParkedRequests::default() }
     }
 
@@ -49,7 +49,7 @@ impl Watches {
 
     /// The entry at `index` has changed `key`.
     pub(super) fn changed(&mut self, index: u64, key: &[u8], effect: Effect<'_>) {
-        self.history.note(index, key, effect);
+        self.history.record_change(index, key, effect);
         self.parked.changed(index, key);
     }
 
@@ -65,7 +65,7 @@ impl Watches {
     /// A snapshot at `index` replaces the map, which had applied the entries up to `applied`.
     pub(super) fn skip_to(&mut self, applied: u64, index: u64) {
         self.parked.wake_all(applied);
-        self.history.begin_at(index);
+        self.history.reset_at(index);
     }
 
     /// Answers a request, or parks it if there is no change to report. Returns the cost, or the request if its page needs the disk.
@@ -76,14 +76,14 @@ impl Watches {
         source: Source<'_>,
         host: &mut impl Host,
     ) -> Result<usize, Box<WatchRequest>> {
-        self.history.allow(self.history_bytes);
+        self.history.set_bytes_max(self.history_bytes);
         if watch.through != LoadedThrough::Nothing && self.leader_may_know_more(&source, watch.after) {
             tell(asker, Err(source.redirect), host);
             return Ok(1);
         }
-        let Ok(response) = source.map.watch(&self.history, &watch) else { return Err(watch) };
+        let Ok(response) = source.map.serve_watch(&self.history, &watch) else { return Err(watch) };
         let cost = cost(&response);
-        match watch.wait_ms > 0 && response == WatchResponse::nothing(watch.after..response.index) {
+        match watch.wait_ms > 0 && response == WatchResponse::without_changes(watch.after..response.index) {
             true => self.park(asker, watch, WAIT_MS_MAX, host),
             false => tell(asker, Ok(response), host),
         }
@@ -92,7 +92,7 @@ impl Watches {
 
     /// A follower that has restarted or installed a snapshot reports no gap: its leader may still have the history.
     fn leader_may_know_more(&self, source: &Source<'_>, after: u64) -> bool {
-        !source.is_leader && after < self.history.since()
+        !source.is_leader && after < self.history.complete_after()
     }
 
     /// Parks the request of a client that has seen a later index than this member has applied.

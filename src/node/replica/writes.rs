@@ -55,7 +55,9 @@ impl Replica {
         let _reopened_by_the_client_otherwise = self.renew_sessions(now);
         let writes = match request {
             kv::Request::Write { owner, write } => Writes::Command(owner, write),
-            kv::Request::Transact { owner, transact } => Writes::Batch(owner, WriteBatch::of_one(&transact)),
+            kv::Request::Transact { owner, transact } => {
+                Writes::Batch(owner, WriteBatch::from_one_transaction(&transact))
+            }
             kv::Request::Open { .. } | kv::Request::Close { .. } | kv::Request::Tick => return,
         };
         let (queued, at) =
@@ -147,7 +149,7 @@ impl Replica {
         let mut exemption = None;
         if let Some(quota) = self.quota_in_reach(growth)? {
             let request = write.into();
-            let Ok(growth) = tried.map_or_else(|| self.map.growth(&request), Ok) else {
+            let Ok(growth) = tried.map_or_else(|| self.map.growth_of(&request), Ok) else {
                 return self.try_cold(origin, request, host);
             };
             exemption = self.check_near_quota(now, quota, &request, growth)?;

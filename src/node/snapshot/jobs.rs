@@ -499,7 +499,7 @@ mod tests {
         named.members.insert(NodeId(3), Member { role: Role::Learner, ..named.members[&NodeId(1)].clone() });
         let mut map = StateMachine::new(Limits::default());
         for (index, configuration) in [(1, first), (2, named)] {
-            map.skip(Position::new(index, 1));
+            map.skip_entry(Position::new(index, 1));
             let snapshot = write(&fs, dir, cluster, &map.image(), &configuration, None).unwrap();
             let reader = Reader::open(&fs, dir, &snapshot).unwrap();
             let (found, restored) = (own_configuration(&reader, cluster).unwrap(), map_of(&reader).unwrap());

@@ -314,7 +314,7 @@ impl<F: Fs> Incoming<F> {
     }
 
     /// Publishes the snapshot file, and the table if `admit` accepts that file. A map of changes has that table alone, and must be
-    /// [stacked](StateMachine::stack_on) on the receiver's.
+    /// [stacked](StateMachine::stack_on_tables_of) on the receiver's.
     pub(super) fn finish<T>(
         self,
         (fs, dir): (&F, &Path),
@@ -333,7 +333,7 @@ impl<F: Fs> Incoming<F> {
         check(position == id.position, "its position")?;
         check(self.longest.0 <= key_bytes as usize && self.longest.1 <= value_bytes as usize, "its limits")?;
         check(self.name.after > 0 || self.pairs == pairs, "the count of its pairs")?;
-        let map = restore.finish_on(vec![self.table.publish()?]).map_err(LoadError::from)?;
+        let map = restore.finish_on_tables(vec![self.table.publish()?]).map_err(LoadError::from)?;
         Ok((admitted, as_named(map, &reader)?))
     }
 }

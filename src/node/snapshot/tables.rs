@@ -33,7 +33,7 @@ pub fn needs_tables(reader: &Reader) -> Result<bool, SnapshotError> {
 pub fn map_on(reader: &Reader, tables: Vec<Table>) -> Result<StateMachine, LoadError> {
     let mut restore = SnapshotDecoder::for_tables();
     reader.content().try_for_each(|chunk| Ok::<_, LoadError>(restore.feed(&chunk?)?))?;
-    as_named(restore.finish_on(tables)?, reader)
+    as_named(restore.finish_on_tables(tables)?, reader)
 }
 
 /// Builds one table from a snapshot that holds all pairs, as its content is read.
@@ -55,7 +55,7 @@ impl<F: Fs> Spilling<F> {
     /// Takes the next chunk. [`Spilling::finish`] reports any error.
     pub(crate) fn feed(&mut self, content: &[u8]) {
         let writer = &mut self.writer;
-        let _reported_at_the_end = self.restore.feed_passing(content, |record| {
+        let _reported_at_the_end = self.restore.feed_and_pass_pairs(content, |record| {
             if let Ok(Err(error)) = writer.as_mut().map(|writer| writer.add(record)) {
                 *writer = Err(error);
             }
@@ -64,11 +64,11 @@ impl<F: Fs> Spilling<F> {
 
     /// Publishes the table, if the content is that of the whole map at `index`.
     pub(crate) fn finish(self, reader: &Reader) -> Result<StateMachine, LoadError> {
-        let (writer, position) = (self.writer?, self.restore.check_whole()?);
+        let (writer, position) = (self.writer?, self.restore.check_complete_with_pairs()?);
         if position != reader.id().position {
             return Err(LoadError::OtherPosition { name: reader.id().position, found: position });
         }
-        Ok(self.restore.finish_on(vec![writer.publish()?])?)
+        Ok(self.restore.finish_on_tables(vec![writer.publish()?])?)
     }
 }
 

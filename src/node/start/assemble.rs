@@ -84,9 +84,9 @@ fn assemble<F: Fs>(
     let endpoint = endpoint.transpose().map_err(raftmap_net::StartError::Identity)?;
     let clients = LocalClients::new(shared.clone(), serve::owner(&name));
     let clerk = own_clerk(&options, endpoint.clone(), &clients);
-    clerk.read_from(shared.shelf.clone());
+    clerk.set_lent_map_cell(shared.shelf.clone());
     let timing = ServerTiming::new(config.timing.heartbeat, config.timing.election_min);
-    clerk.greet_own_node(NodeId(config.id), timing);
+    clerk.set_local_node_timing(NodeId(config.id), timing);
 
     let arrivals = Arrivals::new(fs.clone(), config.dir.clone(), cluster).guarded(guard.clone());
     let arrivals = arrivals.with_tables(tables.clone(), table_sizes.map_bytes);
@@ -157,7 +157,7 @@ fn assemble<F: Fs>(
     };
     let driver = Arc::new(Driver::new(replica, host, shared.clone()));
     if options.private.is_some() {
-        clerk.run_inline(Arc::downgrade(&driver) as _);
+        clerk.set_inline_replica(Arc::downgrade(&driver) as _);
     }
     let close = CloseOnDrop(shared.clone());
     let replica = runtime.handle().spawn(async move {
@@ -203,10 +203,10 @@ fn own_clerk(options: &NodeOptions, endpoint: Option<ClientEndpoint>, clients: &
     let others = members.into_values().chain(options.join.iter().cloned()).map(ServerAddress::Remote);
     let connector = endpoint.map_or_else(Connector::offline, Connector::new);
     let clerk = match options.private {
-        Some(_) => Clerk::private(connector),
+        Some(_) => Clerk::for_private_map(connector),
         None => Clerk::new(std::iter::once(own).chain(others).collect(), connector),
     };
-    clerk.attach(|events| clients.link(events));
+    clerk.attach_local_node(|events| clients.link(events));
     clerk
 }
 

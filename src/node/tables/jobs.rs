@@ -114,9 +114,9 @@ impl TableJob {
                 TableEvent::Applied(batch.run(|map, keys| runner.read_ahead(map, keys)).into())
             }
             Self::Read { ticket, state, query } => {
-                TableEvent::Read(ticket, state.answer(&query, Default::default))
+                TableEvent::Read(ticket, state.serve_query(&query, Default::default))
             }
-            Self::Try { ticket, map, request } => TableEvent::Tried(ticket, map.growth(&request)),
+            Self::Try { ticket, map, request } => TableEvent::Tried(ticket, map.growth_of(&request)),
             Self::Merge { inputs, recorded, tombstones } => {
                 match dir.merge(&inputs, recorded, tombstones, runner.merge_step()) {
                     Ok(merged) => TableEvent::Merged(inputs, merged),

@@ -102,7 +102,7 @@ impl TableThreads {
 
 fn reads_page(query: &Query) -> bool {
     match query {
-        Query::Snapshot(request) => request.reads().1.is_some(),
+        Query::Snapshot(request) => request.keys_and_scan().1.is_some(),
         Query::Select(select) => matches!(select.wanted, Wanted::Page(_)),
         query => matches!(query, Query::Scan(_)),
     }
@@ -132,7 +132,7 @@ impl Runner for TableThreads {
         let work = Arc::new((map.without_sessions(), keys, AtomicUsize::new(0)));
         let read = |(map, keys, next): &(StateMachine, Vec<Vec<u8>>, AtomicUsize)| {
             while let Some(some) = keys.chunks(KEYS_AT_ONCE).nth(next.fetch_add(1, Ordering::Relaxed)) {
-                some.iter().for_each(|key| map.read_ahead(key));
+                some.iter().for_each(|key| map.warm_block_cache(key));
             }
         };
         let take = |spare: usize| spare.checked_sub(1);

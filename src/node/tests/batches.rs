@@ -9,7 +9,9 @@ use crate::node::io::serve::submit;
 fn batch(session: SessionId, values: &[&str]) -> Ask {
     let append = |value: &&str| Command::Append { key: "k".into(), value: value.to_string().into() };
     let first = RequestId { session, sequence: 1, acked_below: 1 };
-    Ask::WriteBatch(WriteBatch::of(first, &values.iter().map(append).collect::<Vec<_>>()).expect("not empty"))
+    Ask::WriteBatch(
+        WriteBatch::from_commands(first, &values.iter().map(append).collect::<Vec<_>>()).expect("not empty"),
+    )
 }
 
 /// Sends the batch, and returns its responses by their distance from its id.
@@ -42,7 +44,8 @@ fn a_write_that_is_refused_does_not_stop_the_others() {
     let leader = world.leader();
     let session = world.open(leader);
     let commands = ["a", "", "c"].map(|key| Command::Delete { key: key.into() });
-    let batch = WriteBatch::of(RequestId { session, sequence: 1, acked_below: 1 }, &commands).expect("three");
+    let batch = WriteBatch::from_commands(RequestId { session, sequence: 1, acked_below: 1 }, &commands)
+        .expect("three");
     let responses = responses(&mut world, leader, Ask::WriteBatch(batch));
     let done =
         |after| Ok(Answer::WrittenBatch(vec![(Index(session.0 + after), Reply::Delete { existed: false })]));
@@ -81,7 +84,7 @@ fn cluster_at(version: Version) -> (World, usize, RequestId) {
 }
 
 fn transactions(first: RequestId, transactions: &[Transaction]) -> Ask {
-    Ask::WriteBatch(WriteBatch::of_transactions(first, transactions).expect("not empty"))
+    Ask::WriteBatch(WriteBatch::from_transactions(first, transactions).expect("not empty"))
 }
 
 fn counter(world: &mut World, at: usize, name: &str) -> u64 {

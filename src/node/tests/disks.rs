@@ -21,7 +21,7 @@ fn without_space_writes_are_refused_and_reads_go_on() {
 
 fn void(session: SessionId, sequence: u64) -> Ask {
     let id = RequestId { session, sequence, acked_below: 1 };
-    Ask::Transact(crate::kv::Transact { id, transaction: crate::kv::Transaction::void(b"k") })
+    Ask::Transact(crate::kv::Transact { id, transaction: crate::kv::Transaction::void_for_key(b"k") })
 }
 
 fn is_unmet(answer: &Result<Answer, Refusal>) -> bool {

@@ -29,7 +29,10 @@ fn a_question_is_woken_by_its_own_keys_alone_and_outlasts_history() {
     assert_eq!(followed(world.answer(leader, near)).changes[0].index, session.0 + 1);
     assert_eq!(world.answer(leader, far), None);
     world.run(500);
-    assert_eq!(followed(world.answer(leader, far)), WatchResponse::nothing(session.0..session.0 + 200));
+    assert_eq!(
+        followed(world.answer(leader, far)),
+        WatchResponse::without_changes(session.0..session.0 + 200)
+    );
     // cilium#3011, etcd#9386: who comes too late is told so, and goes on.
     let late = followed(Some(world.call(leader, watch("k", session.0))));
     assert!(

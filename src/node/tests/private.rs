@@ -64,7 +64,7 @@ impl World {
 fn a_full_table_of_sessions_is_emptied_and_leased_keys_go() {
     let mut world = single(Limits::default());
     let session = world.open(0);
-    world.commit(session, Transaction::new().put_for("lock", "", HOUR).of_lease());
+    world.commit(session, Transaction::new().put_for("lock", "", HOUR).with_lease_mark());
     world.commit(session, Transaction::new().put_for("user", "", HOUR));
     while world.map().sessions_len() < Limits::default().sessions as usize {
         let (replica, tray) = &mut world.nodes[0];
@@ -100,7 +100,7 @@ fn a_run_without_leftovers_writes_nothing() {
 fn reads_and_writes_wait_for_the_cleanup_and_a_full_disk_holds_up_no_read() {
     let mut world = single(Limits::default());
     let session = world.open(0);
-    world.commit(session, Transaction::new().put_for("k", "held", HOUR).of_lease());
+    world.commit(session, Transaction::new().put_for("k", "held", HOUR).with_lease_mark());
     world.step(0, Input::NoSpace(true));
     world.next_run(None);
     assert_eq!(value(world.call(0, Ask::Read(get()))), "held");
@@ -153,7 +153,7 @@ fn a_ttl_runs_while_the_map_sleeps_and_the_session_outlives_it() {
 fn a_pause_ends_no_lease() {
     let mut world = private(None);
     let session = world.open(0);
-    world.commit(session, Transaction::new().put_for("k", "", Duration::from_secs(3)).of_lease());
+    world.commit(session, Transaction::new().put_for("k", "", Duration::from_secs(3)).with_lease_mark());
     world.now += HOUR;
     world.run(20);
     assert_eq!(world.map().len(), 1);

@@ -58,7 +58,10 @@ fn a_large_batch_does_not_wait_and_a_small_one_does() {
     for (writes, proposed) in [(15, 0), (16, 16)] {
         let (mut world, leader, session, first) = in_a_round();
         let commands = vec![Command::Delete { key: "k".into() }; writes];
-        let batch = crate::kv::WriteBatch::of(RequestId { session, sequence: 2, acked_below: 1 }, &commands);
+        let batch = crate::kv::WriteBatch::from_commands(
+            RequestId { session, sequence: 2, acked_below: 1 },
+            &commands,
+        );
         world.ask(leader, Ask::WriteBatch(batch.expect("not empty")));
         assert_eq!(last(&world, leader), Index(first.0 + proposed));
     }

@@ -235,7 +235,7 @@ fn what_is_kept_for_those_behind_is_bounded_by_the_logs_bound() {
 /// A leader's snapshot of everything up to `index`, which is of its own term, read into a map.
 fn arrived(from: usize, term: Term, index: u64, limits: Limits) -> Input {
     let mut map = StateMachine::new(limits);
-    (1..=index).for_each(|at| map.skip(Position::new(at, term.0)));
+    (1..=index).for_each(|at| map.skip_entry(Position::new(at, term.0)));
     Input::SnapshotArrived(Box::new(Arrived {
         streamed_bytes: None,
         from: NodeId(from as u64 + 1),

@@ -489,7 +489,9 @@ fn a_span_holds_few_appends() {
     let mut large = Large::three();
     let appends = vec![Command::Append { key: COLD.into(), value: "!".into() }; 40];
     let first = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: 1 };
-    large.world.ask(large.leader, Ask::WriteBatch(WriteBatch::of(first, &appends).expect("not empty")));
+    large
+        .world
+        .ask(large.leader, Ask::WriteBatch(WriteBatch::from_commands(first, &appends).expect("not empty")));
     assert_eq!(sent_spans(&large), [16, 16, 8]);
 }
 
@@ -576,9 +578,10 @@ fn a_span_holds_few_clears() {
     let mut large = Large::three();
     let clears = vec![crate::kv::Transaction::new().clear(crate::kv::Keys::prefix("k")); 20];
     let first = RequestId { session: large.session, sequence: large.sequence + 1, acked_below: 1 };
-    large
-        .world
-        .ask(large.leader, Ask::WriteBatch(WriteBatch::of_transactions(first, &clears).expect("not empty")));
+    large.world.ask(
+        large.leader,
+        Ask::WriteBatch(WriteBatch::from_transactions(first, &clears).expect("not empty")),
+    );
     assert_eq!(sent_spans(&large), [16, 4]);
 }
 

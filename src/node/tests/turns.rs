@@ -114,7 +114,7 @@ fn other_keys_and_renewals_do_not_wait_for_a_turn() {
         assert!(!leader.is_done(id));
     }
     let puts = ["n", "o"].map(|key| Command::Put { key: key.into(), value: "".into() });
-    let batch = WriteBatch::of(leader.number(), &puts).unwrap();
+    let batch = WriteBatch::from_commands(leader.number(), &puts).unwrap();
     let id = leader.ask(Ask::WriteBatch(batch));
     assert_eq!([id, id + 1].map(|id| leader.is_done(id)), [false, true]);
 }

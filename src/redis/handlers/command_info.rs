@@ -2,46 +2,50 @@
 
 use bytes::Bytes;
 
-use crate::redis::commands::{COMMAND_TABLE, Command, CommandKind, CommandSpec, KeysAt, row};
-use crate::redis::reply::{CommandResult, Reply, refusal};
-use crate::redis::resp::upper;
+use crate::redis::commands::{COMMAND_TABLE, Command, CommandKind, CommandSpec, KeysAt, find_command};
+use crate::redis::reply::{CommandResult, Reply, err_reply};
+use crate::redis::resp::upper_case_arg;
 
 pub(in crate::redis) fn command(command: &Command) -> CommandResult {
-    let verb = command.args.first().map_or("INFO".into(), |verb| upper(verb));
+    let verb = command.args.first().map_or("INFO".into(), |verb| upper_case_arg(verb));
     Ok(match (verb.as_str(), command.args.get(1..).unwrap_or_default()) {
         ("COUNT", []) => Reply::count(COMMAND_TABLE.len()),
         ("LIST", []) => {
             Reply::Array(COMMAND_TABLE.iter().map(|row| Reply::text(row.0.to_lowercase())).collect())
         }
-        ("INFO", []) => Reply::Array(COMMAND_TABLE.iter().map(describe).collect()),
+        ("INFO", []) => Reply::Array(COMMAND_TABLE.iter().map(describe_command).collect()),
         ("INFO", names) if names.len() > 1_024 => {
-            return Err(refusal("COMMAND INFO takes 1024 names at most"));
+            return Err(err_reply("COMMAND INFO takes 1024 names at most"));
         }
-        ("INFO", names) => {
-            Reply::Array(names.iter().map(|name| row(&upper(name)).map_or(Reply::Nil, describe)).collect())
-        }
+        ("INFO", names) => Reply::Array(
+            names
+                .iter()
+                .map(|name| find_command(&upper_case_arg(name)).map_or(Reply::Nil, describe_command))
+                .collect(),
+        ),
         ("DOCS", _) => Reply::Map(Vec::new()),
-        ("GETKEYS", args @ [name, ..]) => keys(name, args)?,
+        ("GETKEYS", args @ [name, ..]) => getkeys(name, args)?,
         (verb, _) => {
-            return Err(refusal(format!(
+            return Err(err_reply(format!(
                 "unknown subcommand '{verb}': raftmap knows COMMAND COUNT, LIST, INFO, DOCS, GETKEYS"
             )));
         }
     })
 }
 
-fn keys(name: &[u8], args: &[Bytes]) -> CommandResult {
-    let (_, _, keys, _) = row(&upper(name)).ok_or_else(|| refusal("Invalid command specified"))?;
+fn getkeys(name: &[u8], args: &[Bytes]) -> CommandResult {
+    let (_, _, keys, _) =
+        find_command(&upper_case_arg(name)).ok_or_else(|| err_reply("Invalid command specified"))?;
     if *keys == KeysAt::None {
-        return Err(refusal("The command has no key arguments"));
+        return Err(err_reply("The command has no key arguments"));
     }
-    let command = Command::of(args.to_vec())
-        .map_err(|_| refusal("Invalid number of arguments specified for command"))?;
+    let command = Command::parse(args.to_vec())
+        .map_err(|_| err_reply("Invalid number of arguments specified for command"))?;
     Ok(Reply::Array(command.keys()?.into_iter().map(Reply::Bulk).collect()))
 }
 
 /// Name, arity, flags, first key, last key and step. ACL categories, tips, key specifications and subcommands are empty.
-fn describe((name, arity, keys, kind): &CommandSpec) -> Reply {
+fn describe_command((name, arity, keys, kind): &CommandSpec) -> Reply {
     let least = *arity.start() as i64 + 1;
     let arity = if arity.start() == arity.end() { least } else { -least };
     let flag = match (kind, keys) {

@@ -6,7 +6,7 @@ use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 
-use crate::redis::resp::integer;
+use crate::redis::resp::parse_canonical_integer;
 
 /// The most unused cursors, and separately the most used ones. Beyond it the oldest is forgotten.
 const CURSORS_MAX: usize = 4_096;
@@ -30,22 +30,23 @@ impl Cursors {
         Self(Mutex::new(CursorTables { last, unused: BTreeMap::new(), used: BTreeMap::new() }))
     }
 
-    pub(in crate::redis) fn add(&self, after: Bytes) -> i64 {
+    pub(in crate::redis) fn new_cursor(&self, after: Bytes) -> i64 {
         let known = &mut *self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.last += 1;
-        remember(&mut known.unused, known.last, after);
+        insert_bounded(&mut known.unused, known.last, after);
         known.last
     }
 
-    pub(in crate::redis) fn find(&self, cursor: &[u8]) -> Option<Bytes> {
-        let (known, cursor) = (&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), integer(cursor)?);
+    pub(in crate::redis) fn resume_key(&self, cursor: &[u8]) -> Option<Bytes> {
+        let (known, cursor) =
+            (&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner), parse_canonical_integer(cursor)?);
         let after = known.unused.remove(&cursor).or_else(|| known.used.remove(&cursor))?;
-        remember(&mut known.used, cursor, after.clone());
+        insert_bounded(&mut known.used, cursor, after.clone());
         Some(after)
     }
 }
 
-fn remember(cursors: &mut BTreeMap<i64, Bytes>, cursor: i64, after: Bytes) {
+fn insert_bounded(cursors: &mut BTreeMap<i64, Bytes>, cursor: i64, after: Bytes) {
     if cursors.len() == CURSORS_MAX {
         cursors.pop_first();
     }

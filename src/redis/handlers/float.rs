@@ -3,28 +3,29 @@
 
 use crate::redis::commands::Command;
 use crate::redis::draft::{Draft, NewTtl};
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, refusal};
+use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
 
 const DECIMALS: usize = 17;
 const FIXED_POINT_ONE: u128 = 10_u128.pow(DECIMALS as u32);
 /// The longest number, as in Redis.
 const DIGITS_MAX: usize = 5 << 10;
 
-pub(in crate::redis) fn add(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key, by], _) = command.first()?;
-    let ((old, old_fixed), (by, by_fixed)) = (parse(&draft.get(key).unwrap_or("0".into()))?, parse(by)?);
+pub(in crate::redis) fn incrbyfloat(draft: &mut Draft, command: &Command) -> CommandResult {
+    let ([key, by], _) = command.split_args()?;
+    let ((old, old_fixed), (by, by_fixed)) =
+        (parse_float(&draft.get(key).unwrap_or("0".into()))?, parse_float(by)?);
     let sum = match old_fixed.zip(by_fixed).and_then(|(old, by)| old.checked_add(by)) {
-        Some(sum) => print(sum),
+        Some(sum) => format_fixed_point(sum),
         None if (old + by).is_finite() => (old + by).to_string(),
-        None => return Err(refusal("increment would produce NaN or Infinity")),
+        None => return Err(err_reply("increment would produce NaN or Infinity")),
     };
     draft.set(key, sum.clone().into(), NewTtl::Unchanged);
     Ok(Reply::text(sum))
 }
 
 /// The number as `f64`, and in fixed point if it fits.
-fn parse(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
-    let invalid = || refusal("value is not a valid float");
+fn parse_float(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
+    let invalid = || err_reply("value is not a valid float");
     let text = str::from_utf8(arg).ok().filter(|text| text.len() < DIGITS_MAX).ok_or_else(invalid)?;
     let float = text.parse::<f64>().ok().filter(|float| !float.is_nan()).ok_or_else(invalid)?;
     let plain = if text.contains(['e', 'E']) { float.to_string() } else { text.into() };
@@ -32,7 +33,7 @@ fn parse(arg: &[u8]) -> Result<(f64, Option<i128>), ErrorReply> {
     Ok((float, format!("{whole}{fraction:0<DECIMALS$.DECIMALS$}").parse().ok()))
 }
 
-fn print(fixed: i128) -> String {
+fn format_fixed_point(fixed: i128) -> String {
     let (sign, size) = (if fixed < 0 { "-" } else { "" }, fixed.unsigned_abs());
     let text = format!("{sign}{}.{:0DECIMALS$}", size / FIXED_POINT_ONE, size % FIXED_POINT_ONE);
     text.trim_end_matches('0').trim_end_matches('.').into()

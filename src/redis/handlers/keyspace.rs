@@ -4,57 +4,63 @@ use super::cursors::Cursors;
 use crate::redis::channels;
 use crate::redis::commands::Command;
 use crate::redis::glob::Glob;
-use crate::redis::reply::{CommandResult, OK, Reply, refusal, syntax};
-use crate::redis::resp::{number, upper};
-use crate::redis::store::halfway;
+use crate::redis::reply::{CommandResult, OK, Reply, err_reply, syntax_error};
+use crate::redis::resp::{parse_integer_arg, upper_case_arg};
+use crate::redis::store::partial_delete_error;
 use crate::{Clerk, Keys, Page, Scan};
 
 /// The most keys that `KEYS` returns.
 const KEYS_MAX: usize = 10_000;
 
 /// The number of keys, without that of published messages.
-pub(in crate::redis) async fn size(clerk: &Clerk) -> crate::Result<u64> {
+pub(in crate::redis) async fn count_keys(clerk: &Clerk) -> crate::Result<u64> {
     let (all, hidden) = tokio::try_join!(clerk.len(), clerk.get(channels::MESSAGES_KEY))?;
     Ok(all.saturating_sub(hidden.is_some().into()))
 }
 
 pub(in crate::redis) async fn scan(clerk: &Clerk, cursors: &Cursors, command: &Command) -> CommandResult {
-    let ([cursor], options) = command.first()?;
-    let after =
-        (cursor != "0").then(|| cursors.find(cursor).ok_or_else(|| refusal("invalid cursor"))).transpose()?;
-    let (options, []) = options.as_chunks() else { return Err(syntax()) };
+    let ([cursor], options) = command.split_args()?;
+    let after = (cursor != "0")
+        .then(|| cursors.resume_key(cursor).ok_or_else(|| err_reply("invalid cursor")))
+        .transpose()?;
+    let (options, []) = options.as_chunks() else { return Err(syntax_error()) };
     let (mut pattern, mut limit, mut wants_strings) = (Glob::new(&"*".into())?, 10, true);
     for [option, value] in options {
-        match upper(option).as_str() {
+        match upper_case_arg(option).as_str() {
             "MATCH" => pattern = Glob::new(value)?,
-            "COUNT" if number(value)? > 0 => limit = u32::try_from(number(value)?).unwrap_or(u32::MAX),
-            "TYPE" => wants_strings = upper(value) == "STRING",
-            _ => return Err(syntax()),
+            "COUNT" if parse_integer_arg(value)? > 0 => {
+                limit = u32::try_from(parse_integer_arg(value)?).unwrap_or(u32::MAX)
+            }
+            "TYPE" => wants_strings = upper_case_arg(value) == "STRING",
+            _ => return Err(syntax_error()),
         }
     }
-    let scan = Scan { keys: Keys::prefix(pattern.prefix()), after, limit };
+    let scan = Scan { keys: Keys::prefix(pattern.literal_prefix()), after, limit };
     let page = if wants_strings { clerk.scan(scan.clone()).await? } else { Page::default() };
-    let next = scan.next(&page).and_then(|next| next.after).map_or(0, |after| cursors.add(after));
-    Ok(Reply::Array(vec![Reply::text(next.to_string()), Reply::Array(matching(page, &pattern).collect())]))
+    let next = scan.next(&page).and_then(|next| next.after).map_or(0, |after| cursors.new_cursor(after));
+    Ok(Reply::Array(vec![
+        Reply::text(next.to_string()),
+        Reply::Array(matching_keys(page, &pattern).collect()),
+    ]))
 }
 
 pub(in crate::redis) async fn keys(clerk: &Clerk, command: &Command) -> CommandResult {
-    let ([pattern], _) = command.first()?;
+    let ([pattern], _) = command.split_args()?;
     let pattern = Glob::new(pattern)?;
     let clerk = clerk.with_one_cluster();
-    let (mut next, mut found) = (Some(Scan::prefix(pattern.prefix())), Vec::new());
+    let (mut next, mut found) = (Some(Scan::prefix(pattern.literal_prefix())), Vec::new());
     while let Some(scan) = next {
         let page = clerk.scan(scan.clone()).await?;
         next = scan.next(&page);
-        found.extend(matching(page, &pattern));
+        found.extend(matching_keys(page, &pattern));
         if found.len() > KEYS_MAX {
-            return Err(refusal(format!("more than {KEYS_MAX} keys match: use SCAN")));
+            return Err(err_reply(format!("more than {KEYS_MAX} keys match: use SCAN")));
         }
     }
     Ok(Reply::Array(found))
 }
 
-fn matching(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
+fn matching_keys(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
     page.pairs
         .into_iter()
         .map(|pair| pair.key)
@@ -63,9 +69,9 @@ fn matching(page: Page, pattern: &Glob) -> impl Iterator<Item = Reply> {
 }
 
 pub(in crate::redis) async fn flush(clerk: &Clerk, command: &Command) -> CommandResult {
-    if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper(option).as_str())) {
-        return Err(syntax());
+    if command.args.iter().any(|option| !["SYNC", "ASYNC"].contains(&upper_case_arg(option).as_str())) {
+        return Err(syntax_error());
     }
-    clerk.delete_all(Keys::all()).await.map_err(halfway)?;
+    clerk.delete_all(Keys::all()).await.map_err(partial_delete_error)?;
     Ok(OK)
 }

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 
 use crate::Address;
 use crate::redis::commands::Command;
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, refusal};
-use crate::redis::resp::upper;
+use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
+use crate::redis::resp::upper_case_arg;
 
 /// The name of the one master.
 const MASTER_NAME: &str = "raftmap";
@@ -19,7 +19,7 @@ pub(in crate::redis) struct Endpoint {
 }
 
 impl Endpoint {
-    pub(in crate::redis) fn of(address: &Address) -> Option<Self> {
+    pub(in crate::redis) fn from_address(address: &Address) -> Option<Self> {
         let (host, port) = address.as_str().rsplit_once(':')?;
         Some(Self { host: host.trim_matches(['[', ']']).into(), port: port.parse().ok()? })
     }
@@ -37,26 +37,26 @@ pub(in crate::redis) fn sentinel(
     own: &Endpoint,
     quorum: Result<(), ErrorReply>,
 ) -> CommandResult {
-    let ([verb], args) = command.first()?;
-    match (upper(verb).as_str(), args) {
+    let ([verb], args) = command.split_args()?;
+    match (upper_case_arg(verb).as_str(), args) {
         ("GET-MASTER-ADDR-BY-NAME", [name]) if name == MASTER_NAME && quorum.is_ok() => {
             Ok(Reply::Array(vec![Reply::text(own.host.clone()), Reply::text(own.port.to_string())]))
         }
         ("GET-MASTER-ADDR-BY-NAME", [_]) => Ok(Reply::NilArray),
-        ("MASTERS", []) => Ok(Reply::Array(vec![master(own, quorum.is_ok())])),
+        ("MASTERS", []) => Ok(Reply::Array(vec![describe_master(own, quorum.is_ok())])),
         ("MASTER" | "SENTINELS" | "REPLICAS" | "SLAVES", [name]) if name != MASTER_NAME => {
-            Err(refusal(format!("No such master with that name: the master's name is '{MASTER_NAME}'")))
+            Err(err_reply(format!("No such master with that name: the master's name is '{MASTER_NAME}'")))
         }
-        ("MASTER", [_]) => quorum.map(|()| master(own, true)),
+        ("MASTER", [_]) => quorum.map(|()| describe_master(own, true)),
         ("SENTINELS" | "REPLICAS" | "SLAVES", [_]) => quorum.map(|()| Reply::Array(Vec::new())),
-        (verb, _) => Err(refusal(format!(
+        (verb, _) => Err(err_reply(format!(
             "unknown subcommand or wrong number of arguments for '{verb}': raftmap knows SENTINEL GET-MASTER-ADDR-BY-NAME, \
              MASTERS, MASTER, SENTINELS, REPLICAS"
         ))),
     }
 }
 
-fn master(own: &Endpoint, is_up: bool) -> Reply {
+fn describe_master(own: &Endpoint, is_up: bool) -> Reply {
     let fields = [
         ("name", MASTER_NAME),
         ("ip", &own.host),

@@ -3,8 +3,8 @@
 use super::keyspace;
 use crate::redis::commands::Command;
 use crate::redis::glob::Glob;
-use crate::redis::reply::{CommandResult, Reply, RespVersion, refusal};
-use crate::redis::resp::upper;
+use crate::redis::reply::{CommandResult, Reply, RespVersion, err_reply};
+use crate::redis::resp::upper_case_arg;
 use crate::redis::store::DatabaseStore;
 
 /// The Redis version reported to clients, which choose their commands by it. The tests compare replies with this version.
@@ -16,9 +16,9 @@ pub(in crate::redis) fn ping(command: &Command) -> CommandResult {
 
 /// `CONFIG GET` reports the settings of a Redis server with equivalent behaviour.
 pub(in crate::redis) fn config(command: &Command, databases: usize) -> CommandResult {
-    let ([verb], patterns) = command.first()?;
-    if upper(verb) != "GET" {
-        return Err(refusal("raftmap knows CONFIG GET alone: it is set up when it is started"));
+    let ([verb], patterns) = command.split_args()?;
+    if upper_case_arg(verb) != "GET" {
+        return Err(err_reply("raftmap knows CONFIG GET alone: it is set up when it is started"));
     }
     let settings = [
         ("appendfsync", "always"),
@@ -46,7 +46,7 @@ pub(in crate::redis) async fn info(
     stores: &[DatabaseStore],
     has_quorum: bool,
 ) -> CommandResult {
-    let asked: Vec<String> = command.args.iter().map(|name| upper(name)).collect();
+    let asked: Vec<String> = command.args.iter().map(|name| upper_case_arg(name)).collect();
     let names = |name: &str| asked.iter().any(|asked| [name, "ALL", "EVERYTHING"].contains(&asked.as_str()));
     let own = env!("CARGO_PKG_VERSION");
     let server =
@@ -65,7 +65,7 @@ pub(in crate::redis) async fn info(
     if names("KEYSPACE") && has_quorum {
         let mut section = String::from("# Keyspace\r\n");
         for store in stores {
-            if let keys @ 1.. = keyspace::size(&store.clerk).await? {
+            if let keys @ 1.. = keyspace::count_keys(&store.clerk).await? {
                 section += &format!("db{}:keys={keys}\r\n", store.database.number);
             }
         }

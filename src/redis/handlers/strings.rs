@@ -8,29 +8,30 @@ use bytes::Bytes;
 use super::expiry::ExpiryUnit;
 use crate::redis::commands::Command;
 use crate::redis::draft::{Draft, NewTtl};
-use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, refusal, syntax};
-use crate::redis::resp::{number, upper};
+use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, err_reply, syntax_error};
+use crate::redis::resp::{parse_integer_arg, upper_case_arg};
 
 /// The largest value that any cluster allows.
 const VALUE_MAX: usize = 1 << 20;
 
 pub(in crate::redis) fn get(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key], _) = command.first()?;
-    Ok(Reply::value(draft.get(key)))
+    let ([key], _) = command.split_args()?;
+    Ok(Reply::bulk_or_nil(draft.get(key)))
 }
 
 pub(in crate::redis) fn mget(draft: &mut Draft, command: &Command) -> CommandResult {
-    Ok(Reply::Array(command.args.iter().map(|key| Reply::value(draft.get(key))).collect()))
+    Ok(Reply::Array(command.args.iter().map(|key| Reply::bulk_or_nil(draft.get(key))).collect()))
 }
 
 pub(in crate::redis) fn strlen(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key], _) = command.first()?;
+    let ([key], _) = command.split_args()?;
     Ok(Reply::count(draft.get(key).unwrap_or_default().len()))
 }
 
 pub(in crate::redis) fn getrange(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key, first, last], _) = command.first()?;
-    let (first, last, value) = (number(first)?, number(last)?, draft.get(key).unwrap_or_default());
+    let ([key, first, last], _) = command.split_args()?;
+    let (first, last, value) =
+        (parse_integer_arg(first)?, parse_integer_arg(last)?, draft.get(key).unwrap_or_default());
     let length = value.len() as i64;
     let offset = |at: i64| (if at < 0 { length + at } else { at }).clamp(0, length) as usize;
     let range = offset(first)..(offset(last) + 1).min(value.len());
@@ -42,8 +43,8 @@ pub(in crate::redis) fn exists(draft: &mut Draft, command: &Command) -> CommandR
     Ok(Reply::count(command.args.iter().filter_map(|key| draft.get(key)).count()))
 }
 
-pub(in crate::redis) fn kind(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key], _) = command.first()?;
+pub(in crate::redis) fn type_of_key(draft: &mut Draft, command: &Command) -> CommandResult {
+    let ([key], _) = command.split_args()?;
     Ok(Reply::Status(draft.get(key).map_or("none", |_| "string")))
 }
 
@@ -68,25 +69,28 @@ impl ValueCondition<'_> {
 }
 
 /// Accepts only one of several mutually exclusive options. The same option may be repeated.
-fn choose<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), ErrorReply> {
-    if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax()) }
+fn set_exclusive_option<T: PartialEq + Copy>(chosen: &mut Option<T>, option: T) -> Result<(), ErrorReply> {
+    if *chosen.get_or_insert(option) == option { Ok(()) } else { Err(syntax_error()) }
 }
 
 pub(in crate::redis) fn set(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key, value], options) = command.first()?;
+    let ([key, value], options) = command.split_args()?;
     let (mut options, mut only, mut returns_old) = (options.iter(), None, false);
     let (mut unit, mut time) = (None, &[][..]);
     while let Some(option) = options.next() {
-        let mut argument = || options.next().ok_or_else(syntax);
-        match upper(option).as_str() {
-            "NX" => choose(&mut only, ValueCondition::Absent)?,
-            "XX" => choose(&mut only, ValueCondition::Present)?,
-            "IFEQ" => choose(&mut only, ValueCondition::Equal(argument()?))?,
-            "IFNE" => choose(&mut only, ValueCondition::Unequal(argument()?))?,
+        let mut argument = || options.next().ok_or_else(syntax_error);
+        match upper_case_arg(option).as_str() {
+            "NX" => set_exclusive_option(&mut only, ValueCondition::Absent)?,
+            "XX" => set_exclusive_option(&mut only, ValueCondition::Present)?,
+            "IFEQ" => set_exclusive_option(&mut only, ValueCondition::Equal(argument()?))?,
+            "IFNE" => set_exclusive_option(&mut only, ValueCondition::Unequal(argument()?))?,
             "GET" => returns_old = true,
-            "KEEPTTL" => choose(&mut unit, None)?,
+            "KEEPTTL" => set_exclusive_option(&mut unit, None)?,
             name => {
-                choose(&mut unit, Some(ExpiryUnit::named(name).ok_or_else(syntax)?))?;
+                set_exclusive_option(
+                    &mut unit,
+                    Some(ExpiryUnit::from_option_name(name).ok_or_else(syntax_error)?),
+                )?;
                 time = argument()?;
             }
         }
@@ -94,9 +98,9 @@ pub(in crate::redis) fn set(draft: &mut Draft, command: &Command) -> CommandResu
     let ttl = match unit {
         None => NewTtl::Forever,
         Some(None) => NewTtl::Unchanged,
-        Some(Some(unit)) => NewTtl::For(unit.positive(time, command)?),
+        Some(Some(unit)) => NewTtl::For(unit.parse_positive_ttl(time, command)?),
     };
-    let old_reply = returns_old.then(|| Reply::value(draft.get(key)));
+    let old_reply = returns_old.then(|| Reply::bulk_or_nil(draft.get(key)));
     if only.is_some_and(|only| !only.is_met(draft.get(key))) {
         return Ok(old_reply.unwrap_or(Reply::Nil));
     }
@@ -105,26 +109,26 @@ pub(in crate::redis) fn set(draft: &mut Draft, command: &Command) -> CommandResu
 }
 
 pub(in crate::redis) fn setex(draft: &mut Draft, command: &Command, unit: ExpiryUnit) -> CommandResult {
-    let ([key, time, value], _) = command.first()?;
-    draft.set(key, value.clone(), NewTtl::For(unit.positive(time, command)?));
+    let ([key, time, value], _) = command.split_args()?;
+    draft.set(key, value.clone(), NewTtl::For(unit.parse_positive_ttl(time, command)?));
     Ok(OK)
 }
 
 pub(in crate::redis) fn mset(draft: &mut Draft, command: &Command) -> CommandResult {
-    pairs(command)?.iter().for_each(|[key, value]| draft.set(key, value.clone(), NewTtl::Forever));
+    key_value_args(command)?.iter().for_each(|[key, value]| draft.set(key, value.clone(), NewTtl::Forever));
     Ok(OK)
 }
 
 pub(in crate::redis) fn msetnx(draft: &mut Draft, command: &Command) -> CommandResult {
-    let are_absent = pairs(command)?.iter().all(|[key, _]| draft.get(key).is_none());
+    let are_absent = key_value_args(command)?.iter().all(|[key, _]| draft.get(key).is_none());
     if are_absent {
         mset(draft, command)?;
     }
     Ok(Reply::count(are_absent))
 }
 
-fn pairs(command: &Command) -> Result<&[[Bytes; 2]], ErrorReply> {
-    if let (pairs, []) = command.args.as_chunks() { Ok(pairs) } else { Err(command.miscounted()) }
+fn key_value_args(command: &Command) -> Result<&[[Bytes; 2]], ErrorReply> {
+    if let (pairs, []) = command.args.as_chunks() { Ok(pairs) } else { Err(command.wrong_arity_error()) }
 }
 
 pub(in crate::redis) fn getset(draft: &mut Draft, command: &Command) -> CommandResult {
@@ -133,26 +137,29 @@ pub(in crate::redis) fn getset(draft: &mut Draft, command: &Command) -> CommandR
 }
 
 pub(in crate::redis) fn getdel(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key], _) = command.first()?;
-    Ok(Reply::value(draft.remove(key)))
+    let ([key], _) = command.split_args()?;
+    Ok(Reply::bulk_or_nil(draft.remove(key)))
 }
 
 pub(in crate::redis) fn getex(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key], options) = command.first()?;
+    let ([key], options) = command.split_args()?;
     let (mut options, mut unit, mut time) = (options.iter(), None, &[][..]);
     while let Some(option) = options.next() {
-        match upper(option).as_str() {
-            "PERSIST" => choose(&mut unit, None)?,
+        match upper_case_arg(option).as_str() {
+            "PERSIST" => set_exclusive_option(&mut unit, None)?,
             name => {
-                choose(&mut unit, Some(ExpiryUnit::named(name).ok_or_else(syntax)?))?;
-                time = options.next().ok_or_else(syntax)?;
+                set_exclusive_option(
+                    &mut unit,
+                    Some(ExpiryUnit::from_option_name(name).ok_or_else(syntax_error)?),
+                )?;
+                time = options.next().ok_or_else(syntax_error)?;
             }
         }
     }
     let ttl = match unit {
         None => return get(draft, command),
         Some(None) => return persist(draft, command).and(get(draft, command)),
-        Some(Some(unit)) => unit.positive(time, command),
+        Some(Some(unit)) => unit.parse_positive_ttl(time, command),
     };
     let Some(value) = draft.get(key) else { return Ok(Reply::Nil) };
     draft.set(key, value.clone(), NewTtl::For(ttl?));
@@ -160,22 +167,27 @@ pub(in crate::redis) fn getex(draft: &mut Draft, command: &Command) -> CommandRe
 }
 
 pub(in crate::redis) fn append(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key, tail], _) = command.first()?;
+    let ([key, tail], _) = command.split_args()?;
     let head = draft.get(key).unwrap_or_default();
-    overwrite(draft, key, &head, head.len(), tail)
+    overwrite_range(draft, key, &head, head.len(), tail)
 }
 
 pub(in crate::redis) fn setrange(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key, offset, part], _) = command.first()?;
-    let offset = usize::try_from(number(offset)?).map_err(|_| refusal("offset is out of range"))?;
+    let ([key, offset, part], _) = command.split_args()?;
+    let offset =
+        usize::try_from(parse_integer_arg(offset)?).map_err(|_| err_reply("offset is out of range"))?;
     let old = draft.get(key).unwrap_or_default();
-    if part.is_empty() { Ok(Reply::count(old.len())) } else { overwrite(draft, key, &old, offset, part) }
+    if part.is_empty() {
+        Ok(Reply::count(old.len()))
+    } else {
+        overwrite_range(draft, key, &old, offset, part)
+    }
 }
 
-fn overwrite(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[u8]) -> CommandResult {
+fn overwrite_range(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[u8]) -> CommandResult {
     let end = offset.saturating_add(part.len());
     if end > VALUE_MAX {
-        return Err(refusal("string exceeds maximum allowed size (1 MiB)"));
+        return Err(err_reply("string exceeds maximum allowed size (1 MiB)"));
     }
     let (mut value, length) = (old.to_vec(), old.len().max(end));
     value.resize(length, 0);
@@ -185,19 +197,23 @@ fn overwrite(draft: &mut Draft, key: &Bytes, old: &[u8], offset: usize, part: &[
 }
 
 /// The signed amount that `INCR`, `DECR`, `INCRBY` or `DECRBY` adds.
-pub(in crate::redis) fn increment(command: &Command) -> Result<i64, ErrorReply> {
-    let by = command.args.get(1).map_or(Ok(1), |by| number(by))?;
+pub(in crate::redis) fn parse_increment(command: &Command) -> Result<i64, ErrorReply> {
+    let by = command.args.get(1).map_or(Ok(1), |by| parse_integer_arg(by))?;
     let by = if command.name.starts_with("DECR") { by.checked_neg() } else { Some(by) };
-    by.ok_or_else(|| refusal("decrement would overflow"))
+    by.ok_or_else(|| err_reply("decrement would overflow"))
 }
 
-pub(in crate::redis) fn overflow() -> ErrorReply {
-    refusal("increment or decrement would overflow")
+pub(in crate::redis) fn overflow_error() -> ErrorReply {
+    err_reply("increment or decrement would overflow")
 }
 
-pub(in crate::redis) fn add(draft: &mut Draft, command: &Command) -> CommandResult {
-    let (([key], _), by) = (command.first()?, increment(command)?);
-    let sum = draft.get(key).map_or(Ok(0), |value| number(&value))?.checked_add(by).ok_or_else(overflow)?;
+pub(in crate::redis) fn incrby(draft: &mut Draft, command: &Command) -> CommandResult {
+    let (([key], _), by) = (command.split_args()?, parse_increment(command)?);
+    let sum = draft
+        .get(key)
+        .map_or(Ok(0), |value| parse_integer_arg(&value))?
+        .checked_add(by)
+        .ok_or_else(overflow_error)?;
     draft.set(key, sum.to_string().into(), NewTtl::Unchanged);
     Ok(Reply::Integer(sum))
 }
@@ -207,20 +223,20 @@ pub(in crate::redis) fn del(draft: &mut Draft, command: &Command) -> CommandResu
 }
 
 pub(in crate::redis) fn delex(draft: &mut Draft, command: &Command) -> CommandResult {
-    match command.first()? {
+    match command.split_args()? {
         ([key], []) => remove_if(draft, key, ValueCondition::Present),
-        ([key], [option, value]) if upper(option) == "IFEQ" => {
+        ([key], [option, value]) if upper_case_arg(option) == "IFEQ" => {
             remove_if(draft, key, ValueCondition::Equal(value))
         }
-        ([key], [option, value]) if upper(option) == "IFNE" => {
+        ([key], [option, value]) if upper_case_arg(option) == "IFNE" => {
             remove_if(draft, key, ValueCondition::Unequal(value))
         }
-        _ => Err(syntax()),
+        _ => Err(syntax_error()),
     }
 }
 
 pub(in crate::redis) fn delifeq(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key, value], _) = command.first()?;
+    let ([key, value], _) = command.split_args()?;
     remove_if(draft, key, ValueCondition::Equal(value))
 }
 
@@ -229,10 +245,10 @@ fn remove_if(draft: &mut Draft, key: &Bytes, only: ValueCondition<'_>) -> Comman
 }
 
 pub(in crate::redis) fn rename(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([from, to], _) = command.first()?;
-    let value = draft.get(from).ok_or_else(|| refusal("no such key"))?;
+    let ([from, to], _) = command.split_args()?;
+    let value = draft.get(from).ok_or_else(|| err_reply("no such key"))?;
     if from != to {
-        let ttl = draft.left(from).map_or(NewTtl::Forever, NewTtl::For);
+        let ttl = draft.remaining_ttl(from).map_or(NewTtl::Forever, NewTtl::For);
         draft.remove(from);
         draft.set(to, value, ttl);
     }
@@ -240,49 +256,50 @@ pub(in crate::redis) fn rename(draft: &mut Draft, command: &Command) -> CommandR
 }
 
 pub(in crate::redis) fn renamenx(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([from, to], _) = command.first()?;
+    let ([from, to], _) = command.split_args()?;
     let is_taken = draft.get(from).and(draft.get(to)).is_some();
     if is_taken { Ok(Reply::Integer(0)) } else { rename(draft, command).map(|_| Reply::Integer(1)) }
 }
 
 pub(in crate::redis) fn copy(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([from, to], options) = command.first()?;
+    let ([from, to], options) = command.split_args()?;
     let (mut options, mut replaces) = (options.iter(), false);
     while let Some(option) = options.next() {
-        match upper(option).as_str() {
+        match upper_case_arg(option).as_str() {
             "REPLACE" => replaces = true,
-            "DB" if number(options.next().ok_or_else(syntax)?)? == draft.database.number as i64 => {}
-            "DB" => return Err(refusal("DB index is out of range: raftmap copies within one database")),
-            _ => return Err(syntax()),
+            "DB" if parse_integer_arg(options.next().ok_or_else(syntax_error)?)?
+                == draft.database.number as i64 => {}
+            "DB" => return Err(err_reply("DB index is out of range: raftmap copies within one database")),
+            _ => return Err(syntax_error()),
         }
     }
     if from == to {
-        return Err(refusal("source and destination objects are the same"));
+        return Err(err_reply("source and destination objects are the same"));
     }
     let is_free = replaces || draft.get(to).is_none();
     let Some(value) = draft.get(from).filter(|_| is_free) else { return Ok(Reply::Integer(0)) };
-    let ttl = draft.left(from).map_or(NewTtl::Forever, NewTtl::For);
+    let ttl = draft.remaining_ttl(from).map_or(NewTtl::Forever, NewTtl::For);
     draft.set(to, value, ttl);
     Ok(Reply::Integer(1))
 }
 
 pub(in crate::redis) fn expire(draft: &mut Draft, command: &Command, unit: ExpiryUnit) -> CommandResult {
     const OPTIONS: [&str; 4] = ["NX", "XX", "GT", "LT"];
-    let ([key, time], options) = command.first()?;
-    let options: Vec<String> = options.iter().map(|option| upper(option)).collect();
+    let ([key, time], options) = command.split_args()?;
+    let options: Vec<String> = options.iter().map(|option| upper_case_arg(option)).collect();
     if let Some(other) = options.iter().find(|option| !OPTIONS.contains(&option.as_str())) {
-        return Err(refusal(format!("Unsupported option {other}")));
+        return Err(err_reply(format!("Unsupported option {other}")));
     }
     let [if_none, if_any, if_longer, if_shorter] =
         OPTIONS.map(|known| options.iter().any(|option| option == known));
     if if_none && (if_any || if_longer || if_shorter) {
-        return Err(refusal("NX and XX, GT or LT options at the same time are not compatible"));
+        return Err(err_reply("NX and XX, GT or LT options at the same time are not compatible"));
     }
     if if_longer && if_shorter {
-        return Err(refusal("GT and LT options at the same time are not compatible"));
+        return Err(err_reply("GT and LT options at the same time are not compatible"));
     }
-    let ttl = unit.until(time, command)?;
-    let stays = match draft.left(key) {
+    let ttl = unit.parse_ttl(time, command)?;
+    let stays = match draft.remaining_ttl(key) {
         None => if_any || if_longer,
         Some(left) => if_none || if_longer && ttl <= left || if_shorter && ttl >= left,
     };
@@ -292,17 +309,17 @@ pub(in crate::redis) fn expire(draft: &mut Draft, command: &Command, unit: Expir
 }
 
 pub(in crate::redis) fn persist(draft: &mut Draft, command: &Command) -> CommandResult {
-    let ([key], _) = command.first()?;
-    let Some(value) = draft.left(key).and(draft.get(key)) else { return Ok(Reply::Integer(0)) };
+    let ([key], _) = command.split_args()?;
+    let Some(value) = draft.remaining_ttl(key).and(draft.get(key)) else { return Ok(Reply::Integer(0)) };
     draft.set(key, value, NewTtl::Forever);
     Ok(Reply::Integer(1))
 }
 
 pub(in crate::redis) fn ttl(draft: &mut Draft, command: &Command, unit: ExpiryUnit) -> CommandResult {
-    let ([key], _) = command.first()?;
-    Ok(match (draft.get(key), draft.left(key)) {
+    let ([key], _) = command.split_args()?;
+    Ok(match (draft.get(key), draft.remaining_ttl(key)) {
         (None, _) => Reply::Integer(-2),
         (Some(_), None) => Reply::Integer(-1),
-        (Some(_), Some(left)) => Reply::count(unit.express(left)),
+        (Some(_), Some(left)) => Reply::count(unit.ttl_in_unit(left)),
     })
 }

@@ -45,18 +45,18 @@ impl ScriptBudget {
         Self {
             used: AtomicU64::new(0),
             stopped: Mutex::default(),
-            end: processor_time() + time,
+            end: thread_cpu_time() + time,
             earliest_end,
         }
     }
 
     /// Begins the steps of another run.
-    pub(super) fn renew(&self) {
+    pub(super) fn reset_steps(&self) {
         self.used.store(0, Ordering::Relaxed);
         *lock(&self.stopped) = None;
     }
 
-    pub(super) fn spend(&self, steps: u64) -> Result<(), BudgetExceeded> {
+    pub(super) fn spend_steps(&self, steps: u64) -> Result<(), BudgetExceeded> {
         let steps = steps.min(STEPS_MAX + 1);
         let used = self.used.fetch_add(steps, Ordering::Relaxed) + steps;
         if used > STEPS_MAX {
@@ -73,7 +73,7 @@ impl ScriptBudget {
         if now < *earliest_end {
             return false;
         }
-        let left = self.end.saturating_sub(processor_time());
+        let left = self.end.saturating_sub(thread_cpu_time());
         *earliest_end = now + left;
         left.is_zero()
     }
@@ -90,7 +90,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// How long this thread has run.
-fn processor_time() -> Duration {
+fn thread_cpu_time() -> Duration {
     clock_gettime(ClockId::ThreadCPUTime).try_into().unwrap_or_default()
 }
 
@@ -109,8 +109,8 @@ mod tests {
         let time = Duration::from_millis(200);
         let budget = ScriptBudget::new(time);
         std::thread::sleep(2 * time);
-        assert!(budget.spend(STEPS_PER_CLOCK_CHECK.into()).is_ok());
+        assert!(budget.spend_steps(STEPS_PER_CLOCK_CHECK.into()).is_ok());
         while !budget.is_out_of_time() {}
-        assert!(matches!(budget.spend(STEPS_PER_CLOCK_CHECK.into()), Err(BudgetExceeded::Time)));
+        assert!(matches!(budget.spend_steps(STEPS_PER_CLOCK_CHECK.into()), Err(BudgetExceeded::Time)));
     }
 }

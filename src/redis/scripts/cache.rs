@@ -21,7 +21,7 @@ struct CachedScripts {
 
 impl ScriptCache {
     pub(super) fn find(&self, sha: &str) -> Option<Bytes> {
-        let CachedScripts { scripts, uses } = &mut *self.cached();
+        let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
         let (source, used) = scripts.get_mut(sha)?;
         *uses += 1;
         *used = *uses;
@@ -29,7 +29,7 @@ impl ScriptCache {
     }
 
     pub(super) fn add(&self, sha: String, source: Bytes) {
-        let CachedScripts { scripts, uses } = &mut *self.cached();
+        let CachedScripts { scripts, uses } = &mut *self.lock_scripts();
         *uses += 1;
         scripts.insert(sha, (source, *uses));
         while scripts.len() > SCRIPTS_MAX
@@ -41,10 +41,10 @@ impl ScriptCache {
     }
 
     pub(super) fn clear(&self) {
-        self.cached().scripts.clear();
+        self.lock_scripts().scripts.clear();
     }
 
-    fn cached(&self) -> MutexGuard<'_, CachedScripts> {
+    fn lock_scripts(&self) -> MutexGuard<'_, CachedScripts> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

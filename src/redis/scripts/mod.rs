@@ -30,8 +30,8 @@ use self::sandbox::{Sandbox, ScriptCall};
 use super::Options;
 use super::commands::{Command, CommandKind};
 use super::draft::{Draft, EvaluateFn};
-use super::reply::{CommandResult, ErrorReply, OK, Reply, refusal};
-use super::resp::upper;
+use super::reply::{CommandResult, ErrorReply, OK, Reply, err_reply};
+use super::resp::upper_case_arg;
 use crate::Error;
 
 /// The most scripts that run at once, each on a thread of Tokio's blocking pool. Others wait until their deadline.
@@ -59,7 +59,7 @@ impl Scripts {
     }
 
     /// Runs `work` off the runtime's worker threads, and gives it a function that evaluates any command on a draft.
-    pub(super) async fn interpret<T: Send + 'static>(
+    pub(super) async fn with_interpreter<T: Send + 'static>(
         self: Arc<Self>,
         end: Instant,
         work: impl FnOnce(&mut EvaluateFn<'_>) -> T + Send + 'static,
@@ -68,7 +68,7 @@ impl Scripts {
             let permit = self.running.clone().acquire_owned().await;
             let thread = tokio::task::spawn_blocking(move || {
                 let (_permit, mut sandbox) = (permit, Sandbox::new(self.time_max));
-                Ok(work(&mut |draft, command| self.run(draft, command, &mut sandbox)))
+                Ok(work(&mut |draft, command| self.evaluate_command(draft, command, &mut sandbox)))
             });
             thread.await.unwrap_or_else(|_| Err(Error::Protocol("the script's interpreter failed".into())))
         };
@@ -76,11 +76,16 @@ impl Scripts {
     }
 
     /// A limit on time or size fails the whole transaction, because its commands share those limits.
-    fn run(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> crate::Result<Reply> {
+    fn evaluate_command(
+        &self,
+        draft: &mut Draft,
+        command: &Command,
+        sandbox: &mut Sandbox,
+    ) -> crate::Result<Reply> {
         let outcome = match command.kind {
             CommandKind::Eval => self.eval(draft, command, sandbox),
-            CommandKind::Script => self.script(command),
-            _ => return draft.run(command),
+            CommandKind::Script => self.script_subcommand(command),
+            _ => return draft.evaluate(command),
         };
         if sandbox.is_out_of_time() {
             return Err(Error::TooLarge(format!(
@@ -88,17 +93,17 @@ impl Scripts {
                 self.time_max
             )));
         }
-        draft.charge(0).map(|()| outcome.into())
+        draft.charge_bytes(0).map(|()| outcome.into())
     }
 
     fn eval(&self, draft: &mut Draft, command: &Command, sandbox: &mut Sandbox) -> CommandResult {
-        let (([script, _], rest), keys) = (command.first()?, command.keys()?);
+        let (([script, _], rest), keys) = (command.split_args()?, command.keys()?);
         let (sha, source) = if command.name.starts_with("EVALSHA") {
             let unknown = || ErrorReply("NOSCRIPT No matching script. Please use EVAL.".into());
-            let sha = upper(script).to_ascii_lowercase();
+            let sha = upper_case_arg(script).to_ascii_lowercase();
             self.cache.find(&sha).map(|source| (sha, source)).ok_or_else(unknown)?
         } else {
-            (self.load(script)?, script.clone())
+            (self.compile_and_cache(script)?, script.clone())
         };
         // The declared keys are read first. Any other key that the script uses costs it one more run.
         keys.iter().filter(|key| !key.is_empty()).for_each(|key| _ = draft.version(key));
@@ -116,36 +121,37 @@ impl Scripts {
         })
     }
 
-    fn script(&self, command: &Command) -> CommandResult {
-        let ([verb], args) = command.first()?;
-        match (upper(verb).as_str(), args) {
-            ("LOAD", [source]) => self.load(source).map(Reply::text),
+    fn script_subcommand(&self, command: &Command) -> CommandResult {
+        let ([verb], args) = command.split_args()?;
+        match (upper_case_arg(verb).as_str(), args) {
+            ("LOAD", [source]) => self.compile_and_cache(source).map(Reply::text),
             ("EXISTS", [_, ..]) => {
-                let exists =
-                    |sha: &Bytes| Reply::count(self.cache.find(&upper(sha).to_ascii_lowercase()).is_some());
+                let exists = |sha: &Bytes| {
+                    Reply::count(self.cache.find(&upper_case_arg(sha).to_ascii_lowercase()).is_some())
+                };
                 Ok(Reply::Array(args.iter().map(exists).collect()))
             }
             ("FLUSH", [] | [_])
-                if args.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper(mode).as_str())) =>
+                if args.iter().all(|mode| ["SYNC", "ASYNC"].contains(&upper_case_arg(mode).as_str())) =>
             {
                 self.cache.clear();
                 Ok(OK)
             }
             ("KILL", []) => Err(ErrorReply("NOTBUSY No scripts in execution right now.".into())),
-            (verb, _) => Err(refusal(format!(
+            (verb, _) => Err(err_reply(format!(
                 "unknown subcommand or wrong arguments for '{verb}': raftmap knows SCRIPT LOAD, EXISTS, FLUSH, KILL"
             ))),
         }
     }
 
     /// Caches a script if it compiles, and returns its SHA-1.
-    fn load(&self, source: &Bytes) -> Result<String, ErrorReply> {
+    fn compile_and_cache(&self, source: &Bytes) -> Result<String, ErrorReply> {
         if source.len() > SOURCE_BYTES_MAX {
-            return Err(refusal("a script has 64 KiB at most"));
+            return Err(err_reply("a script has 64 KiB at most"));
         }
         let sha = sha1(source);
         if self.cache.find(&sha).is_none() {
-            sandbox::check(split_shebang(source)?.1)?;
+            sandbox::check_compiles(split_shebang(source)?.1)?;
             self.cache.add(sha.clone(), source.clone());
         }
         Ok(sha)
@@ -159,6 +165,6 @@ fn split_shebang(source: &[u8]) -> Result<(&str, &[u8]), ErrorReply> {
     let line = str::from_utf8(line).unwrap_or_default().trim_end();
     match line.split(' ').next() {
         Some("lua") => Ok((line, body)),
-        Some(_) | None => Err(refusal("Unexpected engine in script shebang")),
+        Some(_) | None => Err(err_reply("Unexpected engine in script shebang")),
     }
 }

@@ -49,7 +49,7 @@ impl<'a> Matcher<'a> {
         from: usize,
     ) -> Result<Option<Range<usize>>, MatchFailure> {
         for start in from..=self.text.len() {
-            self.budget.spend(1 + needle.len() as u64 / 256)?;
+            self.budget.spend_steps(1 + needle.len() as u64 / 256)?;
             if self.text[start..].starts_with(needle) {
                 return Ok(Some(start..start + needle.len()));
             }
@@ -59,13 +59,13 @@ impl<'a> Matcher<'a> {
 
     /// The first match at or after `from`.
     pub(super) fn find(&mut self, pattern: &[u8], from: usize) -> Result<Option<Range<usize>>, MatchFailure> {
-        self.budget.spend(pattern.len() as u64)?;
+        self.budget.spend_steps(pattern.len() as u64)?;
         // A pattern is a C string.
         let pattern = pattern.split(|byte| *byte == 0).next().unwrap_or_default();
         let (pattern, last) =
             pattern.strip_prefix(b"^").map_or((pattern, self.text.len()), |rest| (rest, from));
         for start in from..=last.min(self.text.len()) {
-            if let Some(end) = self.matches(start, pattern, 0)? {
+            if let Some(end) = self.match_at(start, pattern, 0)? {
                 return Ok(Some(start..end));
             }
         }
@@ -73,7 +73,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// The end of a match that starts at `at`. Without a match, the captures are as before.
-    fn matches(
+    fn match_at(
         &mut self,
         mut at: usize,
         mut pattern: &[u8],
@@ -83,23 +83,27 @@ impl<'a> Matcher<'a> {
             return Err(MatchFailure::Malformed("pattern too complex"));
         }
         loop {
-            self.budget.spend(1)?;
+            self.budget.spend_steps(1)?;
             let (next, rest) = match pattern {
                 [] => return Ok(Some(at)),
                 [b'$'] => return Ok((at == self.text.len()).then_some(at)),
-                [b'(', b')', rest @ ..] => return self.open(Capture::Position(at), at, rest, depth),
-                [b'(', rest @ ..] => return self.open(Capture::Open(at), at, rest, depth),
-                [b')', rest @ ..] => return self.close(at, rest, depth),
-                [b'%', b'b', open, close, rest @ ..] => (self.balanced(at, *open, *close)?, rest),
+                [b'(', b')', rest @ ..] => return self.open_capture(Capture::Position(at), at, rest, depth),
+                [b'(', rest @ ..] => return self.open_capture(Capture::Open(at), at, rest, depth),
+                [b')', rest @ ..] => return self.close_capture(at, rest, depth),
+                [b'%', b'b', open, close, rest @ ..] => (self.match_balanced(at, *open, *close)?, rest),
                 [b'%', b'b', ..] => return Err(MatchFailure::Malformed("unbalanced pattern")),
-                [b'%', b'f', rest @ ..] => self.frontier(at, rest)?,
-                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.repeated(at, *digit)?, rest),
+                [b'%', b'f', rest @ ..] => self.match_frontier(at, rest)?,
+                [b'%', digit @ b'0'..=b'9', rest @ ..] => (self.match_back_reference(at, *digit)?, rest),
                 _ => match split_class(pattern)? {
-                    (class, [b'*', rest @ ..]) => return self.longest(at, class, 0..usize::MAX, rest, depth),
-                    (class, [b'+', rest @ ..]) => return self.longest(at, class, 1..usize::MAX, rest, depth),
-                    (class, [b'?', rest @ ..]) => return self.longest(at, class, 0..2, rest, depth),
-                    (class, [b'-', rest @ ..]) => return self.shortest(at, class, rest, depth),
-                    (class, rest) => (self.fits(at, class)?.then_some(at + 1), rest),
+                    (class, [b'*', rest @ ..]) => {
+                        return self.match_greedy(at, class, 0..usize::MAX, rest, depth);
+                    }
+                    (class, [b'+', rest @ ..]) => {
+                        return self.match_greedy(at, class, 1..usize::MAX, rest, depth);
+                    }
+                    (class, [b'?', rest @ ..]) => return self.match_greedy(at, class, 0..2, rest, depth),
+                    (class, [b'-', rest @ ..]) => return self.match_lazy(at, class, rest, depth),
+                    (class, rest) => (self.is_class_match_at(at, class)?.then_some(at + 1), rest),
                 },
             };
             let Some(next) = next else { return Ok(None) };
@@ -107,12 +111,12 @@ impl<'a> Matcher<'a> {
         }
     }
 
-    fn fits(&self, at: usize, class: &[u8]) -> Result<bool, MatchFailure> {
-        self.budget.spend(class.len() as u64)?;
+    fn is_class_match_at(&self, at: usize, class: &[u8]) -> Result<bool, MatchFailure> {
+        self.budget.spend_steps(class.len() as u64)?;
         Ok(self.text.get(at).is_some_and(|byte| is_in_class(*byte, class)))
     }
 
-    fn longest(
+    fn match_greedy(
         &mut self,
         at: usize,
         class: &[u8],
@@ -121,18 +125,18 @@ impl<'a> Matcher<'a> {
         depth: usize,
     ) -> Result<Option<usize>, MatchFailure> {
         let mut most = 0;
-        while most + 1 < counts.end && self.fits(at + most, class)? {
+        while most + 1 < counts.end && self.is_class_match_at(at + most, class)? {
             most += 1;
         }
         for count in (counts.start..=most).rev() {
-            if let Some(end) = self.matches(at + count, rest, depth + 1)? {
+            if let Some(end) = self.match_at(at + count, rest, depth + 1)? {
                 return Ok(Some(end));
             }
         }
         Ok(None)
     }
 
-    fn shortest(
+    fn match_lazy(
         &mut self,
         mut at: usize,
         class: &[u8],
@@ -140,15 +144,15 @@ impl<'a> Matcher<'a> {
         depth: usize,
     ) -> Result<Option<usize>, MatchFailure> {
         loop {
-            let end = self.matches(at, rest, depth + 1)?;
-            if end.is_some() || !self.fits(at, class)? {
+            let end = self.match_at(at, rest, depth + 1)?;
+            if end.is_some() || !self.is_class_match_at(at, class)? {
                 return Ok(end);
             }
             at += 1;
         }
     }
 
-    fn open(
+    fn open_capture(
         &mut self,
         capture: Capture,
         at: usize,
@@ -159,21 +163,21 @@ impl<'a> Matcher<'a> {
             return Err(MatchFailure::Malformed("too many captures"));
         }
         self.captures.push(capture);
-        let end = self.matches(at, rest, depth + 1)?;
+        let end = self.match_at(at, rest, depth + 1)?;
         if end.is_none() {
             self.captures.pop();
         }
         Ok(end)
     }
 
-    fn close(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, MatchFailure> {
+    fn close_capture(&mut self, at: usize, rest: &[u8], depth: usize) -> Result<Option<usize>, MatchFailure> {
         let innermost = self.captures.iter().enumerate().rev().find_map(|(index, capture)| match capture {
             Capture::Open(start) => Some((index, *start)),
             Capture::Text(_) | Capture::Position(_) => None,
         });
         let (index, start) = innermost.ok_or(MatchFailure::Malformed("invalid pattern capture"))?;
         self.captures[index] = Capture::Text(start..at);
-        let end = self.matches(at, rest, depth + 1)?;
+        let end = self.match_at(at, rest, depth + 1)?;
         if end.is_none() {
             self.captures[index] = Capture::Open(start);
         }
@@ -181,13 +185,13 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%b()`.
-    fn balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, MatchFailure> {
+    fn match_balanced(&self, at: usize, open: u8, close: u8) -> Result<Option<usize>, MatchFailure> {
         if self.text.get(at) != Some(&open) {
             return Ok(None);
         }
         let mut unclosed = 1_usize;
         for (offset, byte) in self.text.iter().enumerate().skip(at + 1) {
-            self.budget.spend(1)?;
+            self.budget.spend_steps(1)?;
             unclosed = if *byte == close { unclosed - 1 } else { unclosed + usize::from(*byte == open) };
             if unclosed == 0 {
                 return Ok(Some(offset + 1));
@@ -197,21 +201,25 @@ impl<'a> Matcher<'a> {
     }
 
     /// `%f[set]`. Also returns the pattern after the set.
-    fn frontier<'p>(&self, at: usize, pattern: &'p [u8]) -> Result<(Option<usize>, &'p [u8]), MatchFailure> {
+    fn match_frontier<'p>(
+        &self,
+        at: usize,
+        pattern: &'p [u8],
+    ) -> Result<(Option<usize>, &'p [u8]), MatchFailure> {
         if !pattern.starts_with(b"[") {
             return Err(MatchFailure::Malformed("missing '[' after '%f' in pattern"));
         }
         let (set, rest) = split_class(pattern)?;
-        self.budget.spend(set.len() as u64)?;
+        self.budget.spend_steps(set.len() as u64)?;
         let has = |at: Option<usize>| is_in_class(*at.and_then(|at| self.text.get(at)).unwrap_or(&0), set);
         Ok(((!has(at.checked_sub(1)) && has(Some(at))).then_some(at), rest))
     }
 
     /// `%1` to `%9`.
-    fn repeated(&self, at: usize, digit: u8) -> Result<Option<usize>, MatchFailure> {
+    fn match_back_reference(&self, at: usize, digit: u8) -> Result<Option<usize>, MatchFailure> {
         match digit.checked_sub(b'1').and_then(|index| self.captures.get(usize::from(index))) {
             Some(Capture::Text(range)) => {
-                self.budget.spend(range.len() as u64 / 256)?;
+                self.budget.spend_steps(range.len() as u64 / 256)?;
                 Ok(self.text[at..].starts_with(&self.text[range.clone()]).then_some(at + range.len()))
             }
             Some(Capture::Position(_)) => Ok(None),
@@ -245,7 +253,7 @@ fn split_class(pattern: &[u8]) -> Result<(&[u8], &[u8]), MatchFailure> {
 fn is_in_class(byte: u8, class: &[u8]) -> bool {
     match class {
         [b'.'] => true,
-        [b'%', letter] => is_in_escape(byte, *letter),
+        [b'%', letter] => is_in_escape_class(byte, *letter),
         [b'[', b'^', members @ .., b']'] => !is_in_set(byte, members),
         [b'[', members @ .., b']'] => is_in_set(byte, members),
         _ => class == [byte],
@@ -257,7 +265,7 @@ fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
         let is_member;
         (is_member, members) = match members {
             [] => return false,
-            [b'%', letter, rest @ ..] => (is_in_escape(byte, *letter), rest),
+            [b'%', letter, rest @ ..] => (is_in_escape_class(byte, *letter), rest),
             [low, b'-', high, rest @ ..] => ((*low..=*high).contains(&byte), rest),
             [own, rest @ ..] => (*own == byte, rest),
         };
@@ -267,7 +275,7 @@ fn is_in_set(byte: u8, mut members: &[u8]) -> bool {
     }
 }
 
-fn is_in_escape(byte: u8, letter: u8) -> bool {
+fn is_in_escape_class(byte: u8, letter: u8) -> bool {
     let is_authenticated = match letter.to_ascii_lowercase() {
         b'a' => byte.is_ascii_alphabetic(),
         b'c' => byte.is_ascii_control(),

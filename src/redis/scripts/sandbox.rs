@@ -18,7 +18,7 @@ use super::pattern::{Capture, MatchFailure, Matcher};
 use super::values::{self, LuaValueReader};
 use crate::redis::commands::{Command, CommandKind};
 use crate::redis::draft::Draft;
-use crate::redis::reply::{CommandResult, ErrorReply, Reply, refusal};
+use crate::redis::reply::{CommandResult, ErrorReply, Reply, err_reply};
 
 /// The memory of one state, including garbage that has not been collected yet.
 pub(super) const MEMORY_MAX: usize = 32 << 20;
@@ -73,8 +73,8 @@ impl LuaModule {
 }
 
 /// Compiles a script without running it.
-pub(super) fn check(body: &[u8]) -> Result<(), ErrorReply> {
-    state(StdLib::NONE).and_then(|lua| compile(&lua, body).map(drop)).map_err(refused)
+pub(super) fn check_compiles(body: &[u8]) -> Result<(), ErrorReply> {
+    new_lua_state(StdLib::NONE).and_then(|lua| compile(&lua, body).map(drop)).map_err(lua_error_reply)
 }
 
 impl Sandbox {
@@ -89,18 +89,18 @@ impl Sandbox {
 
     /// Fails if the script raises an error or reaches a limit. The draft may then have some of its writes.
     pub(super) fn run(&mut self, call: &ScriptCall<'_>, draft: &mut Draft) -> CommandResult {
-        self.budget.renew();
-        let inherited = self.used.take().filter(Interpreter::is_as_new);
+        self.budget.reset_steps();
+        let inherited = self.used.take().filter(Interpreter::is_reusable);
         let mut interpreter =
-            inherited.map_or_else(|| Interpreter::new(&self.budget), Ok).map_err(refused)?;
-        self.budget.renew();
+            inherited.map_or_else(|| Interpreter::new(&self.budget), Ok).map_err(lua_error_reply)?;
+        self.budget.reset_steps();
         let outcome = interpreter.evaluate(call, draft, &self.budget);
-        self.budget.spend(0).map_err(refusal)?;
-        outcome.map_err(refused)?.inspect(|_| self.used = Some(interpreter))
+        self.budget.spend_steps(0).map_err(err_reply)?;
+        outcome.map_err(lua_error_reply)?.inspect(|_| self.used = Some(interpreter))
     }
 }
 
-fn state(libraries: StdLib) -> LuaResult<Lua> {
+fn new_lua_state(libraries: StdLib) -> LuaResult<Lua> {
     let lua = Lua::new_with(libraries, LuaOptions::default())?;
     lua.set_memory_limit(MEMORY_MAX)?;
     Ok(lua)
@@ -113,21 +113,22 @@ fn compile(lua: &Lua, body: &[u8]) -> LuaResult<LuaFunction> {
 
 impl Interpreter {
     fn new(budget: &Arc<ScriptBudget>) -> LuaResult<Self> {
-        let lua = state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
-        let search = metered(&lua, budget, search)?;
-        let spend = metered(&lua, budget, |_, budget, steps: f64| Ok(budget.spend(steps as u64)?))?;
-        let sha1hex = metered(&lua, budget, |_, budget, text: LuaString| {
-            budget.spend(text.as_bytes().len() as u64 / 4)?;
+        let lua = new_lua_state(StdLib::STRING | StdLib::TABLE | StdLib::MATH)?;
+        let search = metered_function(&lua, budget, string_find)?;
+        let spend =
+            metered_function(&lua, budget, |_, budget, steps: f64| Ok(budget.spend_steps(steps as u64)?))?;
+        let sha1hex = metered_function(&lua, budget, |_, budget, text: LuaString| {
+            budget.spend_steps(text.as_bytes().len() as u64 / 4)?;
             Ok(sha1(&text.as_bytes()))
         })?;
         let budget = budget.clone();
-        let load_json = lua.create_function(move |lua, basics| json::load(lua, &budget, basics))?;
+        let load_json = lua.create_function(move |lua, basics| json::load_cjson(lua, &budget, basics))?;
         let (run, is_unchanged) =
             PRELUDE.load(&lua)?.call((search, spend, sha1hex, load_json, STEP_BYTES))?;
         Ok(Self { run, is_unchanged, compiled: None, lua })
     }
 
-    fn is_as_new(&self) -> bool {
+    fn is_reusable(&self) -> bool {
         self.lua.used_memory() <= REUSED_STATE_BYTES_MAX && self.is_unchanged.call(()).unwrap_or(false)
     }
 
@@ -142,19 +143,20 @@ impl Interpreter {
             Some((sha, script)) if sha == call.sha => script,
             Some(_) | None => &self.compiled.insert((call.sha.into(), compile(lua, call.body)?)).1,
         };
-        let (keys, args) = (values::strings(lua, call.keys)?, values::strings(lua, call.args)?);
+        let (keys, args) =
+            (values::to_lua_string_table(lua, call.keys)?, values::to_lua_string_table(lua, call.args)?);
         // Set for each run, which restarts its count.
         let hooked = budget.clone();
         lua.set_hook(HookTriggers::new().every_nth_instruction(STEPS_PER_CLOCK_CHECK), move |_, _| {
-            hooked.spend(STEPS_PER_CLOCK_CHECK.into())?;
+            hooked.spend_steps(STEPS_PER_CLOCK_CHECK.into())?;
             Ok(VmState::Continue)
         })?;
 
         let mut reader = LuaValueReader { draft, budget };
         let (has_returned, value): (bool, LuaValue) = lua.scope(|scope| {
             let execute = scope.create_function_mut(|lua, args: LuaTable| {
-                let args = reader.words(&args)?;
-                let reply = execute(reader.draft, args, call.is_read_only)
+                let args = reader.read_args(&args)?;
+                let reply = execute_redis_call(reader.draft, args, call.is_read_only)
                     .map_err(|_| budget.stop(BudgetExceeded::Size))?;
                 values::to_lua(lua, &reply)
             })?;
@@ -162,18 +164,18 @@ impl Interpreter {
         })?;
 
         Ok(match (has_returned, value) {
-            (true, value) => Ok(reader.reply(&value, 0)?),
-            (false, LuaValue::String(why)) => match reader.line(&why)? {
-                why if why.contains("not enough memory") => Err(out_of_memory()),
+            (true, value) => Ok(reader.read_reply(&value, 0)?),
+            (false, LuaValue::String(why)) => match reader.read_text(&why)? {
+                why if why.contains("not enough memory") => Err(out_of_memory_error()),
                 why => Err(ErrorReply(why)),
             },
-            (false, _) => Err(refusal("unknown error")),
+            (false, _) => Err(err_reply("unknown error")),
         })
     }
 }
 
 /// A function for Lua that spends the budget.
-pub(super) fn metered<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
+pub(super) fn metered_function<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
     lua: &Lua,
     budget: &Arc<ScriptBudget>,
     function: fn(&Lua, &ScriptBudget, A) -> LuaResult<R>,
@@ -183,24 +185,24 @@ pub(super) fn metered<A: FromLuaMulti + 'static, R: IntoLuaMulti + 'static>(
 }
 
 /// A command of `redis.call`. Fails if the draft has become too large.
-fn execute(draft: &mut Draft, args: Vec<Bytes>, is_read_only: bool) -> crate::Result<Reply> {
-    let command = match Command::of(args) {
+fn execute_redis_call(draft: &mut Draft, args: Vec<Bytes>, is_read_only: bool) -> crate::Result<Reply> {
+    let command = match Command::parse(args) {
         Ok(command) => command,
         Err(refusal) => return Ok(Reply::Error(refusal)),
     };
     match command.kind {
         CommandKind::Write(_) if is_read_only => {
-            Ok(Reply::Error(refusal("Write commands are not allowed from read-only scripts.")))
+            Ok(Reply::Error(err_reply("Write commands are not allowed from read-only scripts.")))
         }
         CommandKind::Read(_) | CommandKind::Write(_) | CommandKind::Local(_) | CommandKind::Ping => {
-            draft.run(&command)
+            draft.evaluate(&command)
         }
-        _ => Ok(Reply::Error(refusal(format!("raftmap cannot run '{}' inside a script", command.name)))),
+        _ => Ok(Reply::Error(err_reply(format!("raftmap cannot run '{}' inside a script", command.name)))),
     }
 }
 
 /// Returns what `string.find` does, or `false` and the message for a malformed pattern.
-fn search(
+fn string_find(
     lua: &Lua,
     budget: &ScriptBudget,
     (text, pattern, init, is_plain): (LuaString, LuaString, f64, bool),
@@ -227,17 +229,17 @@ fn search(
     Ok(results)
 }
 
-fn refused(error: mlua::Error) -> ErrorReply {
+fn lua_error_reply(error: mlua::Error) -> ErrorReply {
     match error {
         mlua::Error::SyntaxError { message, .. } => {
-            refusal(format!("Error compiling script (new function): {message}"))
+            err_reply(format!("Error compiling script (new function): {message}"))
         }
-        mlua::Error::MemoryError(_) => out_of_memory(),
-        mlua::Error::RuntimeError(message) => refusal(message),
-        other => refusal(other),
+        mlua::Error::MemoryError(_) => out_of_memory_error(),
+        mlua::Error::RuntimeError(message) => err_reply(message),
+        other => err_reply(other),
     }
 }
 
-fn out_of_memory() -> ErrorReply {
-    refusal(format!("the script needs more than {} MiB of memory, and changed nothing", MEMORY_MAX >> 20))
+fn out_of_memory_error() -> ErrorReply {
+    err_reply(format!("the script needs more than {} MiB of memory, and changed nothing", MEMORY_MAX >> 20))
 }

@@ -22,32 +22,32 @@ pub(super) struct LuaValueReader<'a> {
 
 impl LuaValueReader<'_> {
     /// The arguments of `redis.call`.
-    pub(super) fn words(&mut self, args: &LuaTable) -> LuaResult<Vec<Bytes>> {
-        args.sequence_values::<LuaString>().map(|arg| self.bytes(&arg?)).collect()
+    pub(super) fn read_args(&mut self, args: &LuaTable) -> LuaResult<Vec<Bytes>> {
+        args.sequence_values::<LuaString>().map(|arg| self.read_bytes(&arg?)).collect()
     }
 
     /// What a script has returned.
-    pub(super) fn reply(&mut self, value: &LuaValue, depth: usize) -> LuaResult<Reply> {
-        self.charge(0)?;
+    pub(super) fn read_reply(&mut self, value: &LuaValue, depth: usize) -> LuaResult<Reply> {
+        self.charge_bytes(0)?;
         Ok(match value {
             LuaValue::Boolean(true) => Reply::Integer(1),
             LuaValue::Integer(number) => Reply::count(*number),
             LuaValue::Number(number) => Reply::Integer(*number as i64),
-            LuaValue::String(text) => Reply::Bulk(self.bytes(text)?),
-            LuaValue::Table(table) => self.table(table, depth)?,
+            LuaValue::String(text) => Reply::Bulk(self.read_bytes(text)?),
+            LuaValue::Table(table) => self.read_table(table, depth)?,
             _ => Reply::Nil,
         })
     }
 
-    fn table(&mut self, table: &LuaTable, depth: usize) -> LuaResult<Reply> {
+    fn read_table(&mut self, table: &LuaTable, depth: usize) -> LuaResult<Reply> {
         if depth == DEPTH_MAX {
             return Err(mlua::Error::runtime(format!("a script's reply nests {DEPTH_MAX} tables at most")));
         }
         if let LuaValue::String(text) = table.raw_get("err")? {
-            return Ok(Reply::Error(ErrorReply(self.line(&text)?)));
+            return Ok(Reply::Error(ErrorReply(self.read_text(&text)?)));
         }
         if let LuaValue::String(text) = table.raw_get("ok")? {
-            return Ok(Reply::ScriptStatus(self.line(&text)?));
+            return Ok(Reply::ScriptStatus(self.read_text(&text)?));
         }
         for name in RESP3_TYPES {
             if !table.raw_get::<LuaValue>(name)?.is_nil() {
@@ -58,24 +58,24 @@ impl LuaValueReader<'_> {
         loop {
             match table.raw_get(items.len() + 1)? {
                 LuaValue::Nil => return Ok(Reply::Array(items)),
-                item => items.push(self.reply(&item, depth + 1)?),
+                item => items.push(self.read_reply(&item, depth + 1)?),
             }
         }
     }
 
-    pub(super) fn line(&mut self, text: &LuaString) -> LuaResult<String> {
-        Ok(String::from_utf8_lossy(&self.bytes(text)?).into())
+    pub(super) fn read_text(&mut self, text: &LuaString) -> LuaResult<String> {
+        Ok(String::from_utf8_lossy(&self.read_bytes(text)?).into())
     }
 
-    fn bytes(&mut self, text: &LuaString) -> LuaResult<Bytes> {
+    fn read_bytes(&mut self, text: &LuaString) -> LuaResult<Bytes> {
         let bytes = text.as_bytes();
-        self.charge(bytes.len())?;
+        self.charge_bytes(bytes.len())?;
         Ok(Bytes::copy_from_slice(&bytes))
     }
 
-    fn charge(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
-        self.draft.charge(WORD_BYTES + bytes).map_err(|_| self.budget.stop(BudgetExceeded::Size))?;
-        self.budget.spend(1 + bytes as u64 / STEP_BYTES)
+    fn charge_bytes(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
+        self.draft.charge_bytes(WORD_BYTES + bytes).map_err(|_| self.budget.stop(BudgetExceeded::Size))?;
+        self.budget.spend_steps(1 + bytes as u64 / STEP_BYTES)
     }
 }
 
@@ -98,7 +98,7 @@ pub(super) fn to_lua(lua: &Lua, reply: &Reply) -> LuaResult<LuaValue> {
 }
 
 /// `KEYS` or `ARGV`.
-pub(super) fn strings(lua: &Lua, args: &[Bytes]) -> LuaResult<LuaTable> {
+pub(super) fn to_lua_string_table(lua: &Lua, args: &[Bytes]) -> LuaResult<LuaTable> {
     let table = lua.create_table()?;
     args.iter().try_for_each(|arg| table.raw_push(lua.create_string(arg)?))?;
     Ok(table)

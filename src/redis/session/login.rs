@@ -5,14 +5,14 @@ use bytes::Bytes;
 use super::{LoginState, Session};
 use crate::redis::commands::Command;
 use crate::redis::handlers::server_info;
-use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, refusal, syntax};
-use crate::redis::resp::upper;
+use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, err_reply, syntax_error};
+use crate::redis::resp::upper_case_arg;
 
 impl Session {
     pub(super) fn auth(&mut self, args: &[Bytes]) -> CommandResult {
         let wanted = self.server.access.password;
         if wanted.is_none() && args.len() == 1 {
-            return Err(refusal(
+            return Err(err_reply(
                 "AUTH <password> called without any password configured for the default user",
             ));
         }
@@ -35,7 +35,7 @@ impl Session {
             _ => return Err(ErrorReply("NOPROTO unsupported protocol version".into())),
         };
         while let [option, rest @ ..] = options {
-            options = match (upper(option).as_str(), rest) {
+            options = match (upper_case_arg(option).as_str(), rest) {
                 ("AUTH", [user, password, rest @ ..]) => {
                     self.auth(&[user.clone(), password.clone()]).map(|_| rest)?
                 }
@@ -43,10 +43,10 @@ impl Session {
                     self.name = Some(name.clone()).filter(|name| !name.is_empty());
                     rest
                 }
-                _ => return Err(syntax()),
+                _ => return Err(syntax_error()),
             };
         }
-        if !self.is_in() {
+        if !self.is_authenticated() {
             return Err(ErrorReply("NOAUTH HELLO needs AUTH <user> <password> here".into()));
         }
         self.version = version;
@@ -54,16 +54,16 @@ impl Session {
     }
 
     pub(super) fn client(&mut self, command: &Command) -> CommandResult {
-        let ([verb], args) = command.first()?;
-        match (upper(verb).as_str(), args) {
+        let ([verb], args) = command.split_args()?;
+        match (upper_case_arg(verb).as_str(), args) {
             ("ID", []) => Ok(Reply::Integer(self.id)),
-            ("GETNAME", []) => Ok(Reply::value(self.name.clone())),
+            ("GETNAME", []) => Ok(Reply::bulk_or_nil(self.name.clone())),
             ("SETNAME", [name]) => {
                 self.name = Some(name.clone()).filter(|name| !name.is_empty());
                 Ok(OK)
             }
             ("SETINFO", [_, _]) => Ok(OK),
-            (verb, _) => Err(refusal(format!(
+            (verb, _) => Err(err_reply(format!(
                 "unknown subcommand '{verb}': raftmap knows CLIENT ID, GETNAME, SETNAME, SETINFO"
             ))),
         }

@@ -17,8 +17,8 @@ use super::commands::{Command, CommandKind};
 use super::events::Subscriptions;
 use super::handlers::sentinel::{Endpoint, sentinel};
 use super::handlers::{keyspace, server_info};
-use super::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, refusal};
-use super::resp::number;
+use super::reply::{CommandResult, ErrorReply, OK, Reply, RespVersion, err_reply};
+use super::resp::parse_integer_arg;
 use super::store::{DatabaseStore, WatchedKeys};
 
 /// The size limit of one command, and of all commands queued by `MULTI`.
@@ -85,54 +85,55 @@ impl Session {
         self.login_state != LoginState::Closed
     }
 
-    pub(super) fn is_in(&self) -> bool {
+    pub(super) fn is_authenticated(&self) -> bool {
         self.login_state == LoginState::Authenticated
     }
 
-    fn store(&self) -> &DatabaseStore {
+    fn current_database(&self) -> &DatabaseStore {
         &self.server.stores[self.database]
     }
 
-    async fn run(&mut self, command: Result<Command, ErrorReply>) {
-        match command.and_then(|command| self.admit(command)) {
-            Ok(Some(command)) => match self.carry_out(command).await {
+    async fn run_and_reply(&mut self, command: Result<Command, ErrorReply>) {
+        match command.and_then(|command| self.admit_or_queue(command)) {
+            Ok(Some(command)) => match self.dispatch(command).await {
                 Ok(Some(reply)) => self.reply(reply),
                 Ok(None) => {}
                 Err(refusal) => {
-                    self.note_failure(&refusal);
+                    self.refuse_pipeline_if_timeout(&refusal);
                     self.reply(Reply::Error(refusal));
                 }
             },
             Ok(None) => self.reply(Reply::Status("QUEUED")),
             Err(refusal) => {
-                self.multi.iter_mut().for_each(Multi::spoil);
+                self.multi.iter_mut().for_each(Multi::mark_aborted);
                 self.reply(Reply::Error(refusal));
             }
         }
-        self.end = Instant::now() + self.store().deadline;
+        self.end = Instant::now() + self.current_database().deadline;
     }
 
     /// Returns the command if it is to run now, or `None` if `MULTI` queued it.
-    fn admit(&mut self, command: Command) -> Result<Option<Command>, ErrorReply> {
-        let (name, is_authenticated, is_subscriber_only) = (command.name, self.is_in(), self.only_listens());
-        let lacks_lua = command.kind.needs_lua() && !self.store().runs_scripts();
+    fn admit_or_queue(&mut self, command: Command) -> Result<Option<Command>, ErrorReply> {
+        let (name, is_authenticated, is_subscriber_only) =
+            (command.name, self.is_authenticated(), self.is_subscriber_only());
+        let lacks_lua = command.kind.needs_lua() && !self.current_database().runs_scripts();
         let leaves_database = matches!(command.kind, CommandKind::Select)
-            && self.selected(&command).is_ok_and(|database| database != self.database);
+            && self.parse_database_number(&command).is_ok_and(|database| database != self.database);
         match (command.kind, &mut self.multi) {
             (CommandKind::Quit | CommandKind::Reset, _) | (CommandKind::Auth | CommandKind::Hello, None) => {}
             _ if !is_authenticated => return Err(ErrorReply("NOAUTH Authentication required.".into())),
             (CommandKind::Subscribe(_) | CommandKind::Unsubscribe(_) | CommandKind::Ping, None) => {}
             _ if is_subscriber_only => {
-                return Err(refusal(format!("'{name}' is not allowed while subscribed")));
+                return Err(err_reply(format!("'{name}' is not allowed while subscribed")));
             }
             _ if lacks_lua => {
-                return Err(refusal(format!(
+                return Err(err_reply(format!(
                     "unknown command '{name}': this listener runs no scripts; take a lock by SET key token NX PX ms, release it \
                      by DELEX key IFEQ token"
                 )));
             }
             (_, multi) if leaves_database && (multi.is_some() || !self.watched.versions.is_empty()) => {
-                return Err(refusal("raftmap cannot change the database after WATCH or MULTI"));
+                return Err(err_reply("raftmap cannot change the database after WATCH or MULTI"));
             }
             (_, None)
             | (CommandKind::Multi | CommandKind::Exec | CommandKind::Discard | CommandKind::Watch, _) => {}
@@ -142,22 +143,25 @@ impl Session {
     }
 
     /// RESP2 cannot distinguish a reply from a pushed message, so a subscribed client is restricted.
-    fn only_listens(&self) -> bool {
+    fn is_subscriber_only(&self) -> bool {
         self.version == RespVersion::Two && !self.subscriptions.is_empty()
     }
 
     /// Returns the reply, unless the command has written its own.
-    async fn carry_out(&mut self, mut command: Command) -> Result<Option<Reply>, ErrorReply> {
+    async fn dispatch(&mut self, mut command: Command) -> Result<Option<Reply>, ErrorReply> {
         let reply = match command.kind {
             CommandKind::Read(_) | CommandKind::Write(_) | CommandKind::Eval => {
-                self.in_time()?.one(&command, self.end).await?
+                self.database_unless_timed_out()?.execute_one(&command, self.end).await?
             }
-            CommandKind::Script => self.store().one(&command, self.end).await?,
+            CommandKind::Script => self.current_database().execute_one(&command, self.end).await?,
             CommandKind::Local(run) => run(&command)?,
-            CommandKind::Dbsize => Reply::count(keyspace::size(&self.in_time()?.clerk).await?),
-            CommandKind::Keys => keyspace::keys(&self.in_time()?.clerk, &command).await?,
+            CommandKind::Dbsize => {
+                Reply::count(keyspace::count_keys(&self.database_unless_timed_out()?.clerk).await?)
+            }
+            CommandKind::Keys => keyspace::keys(&self.database_unless_timed_out()?.clerk, &command).await?,
             CommandKind::Scan => {
-                keyspace::scan(&self.in_time()?.clerk, &self.server.cursors, &command).await?
+                keyspace::scan(&self.database_unless_timed_out()?.clerk, &self.server.cursors, &command)
+                    .await?
             }
             CommandKind::Flush => self.flush(&command).await?,
             CommandKind::Watch => self.watch(command.args).await?,
@@ -172,19 +176,19 @@ impl Session {
                 self.unsubscribe(topic, command.args).await;
                 return Ok(None);
             }
-            CommandKind::Ping if self.only_listens() => {
-                self.quorum().await?;
+            CommandKind::Ping if self.is_subscriber_only() => {
+                self.check_quorum().await?;
                 Reply::Array(vec![Reply::text("pong"), Reply::Bulk(command.args.pop().unwrap_or_default())])
             }
-            CommandKind::Ping => self.quorum().await.and(server_info::ping(&command))?,
+            CommandKind::Ping => self.check_quorum().await.and(server_info::ping(&command))?,
             CommandKind::Info => self.info(&command).await?,
-            CommandKind::Role => self.quorum().await.map(|()| server_info::role())?,
+            CommandKind::Role => self.check_quorum().await.map(|()| server_info::role())?,
             CommandKind::Sentinel => {
-                let quorum = self.quorum().await;
+                let quorum = self.check_quorum().await;
                 sentinel(&command, &self.own, quorum)?
             }
             CommandKind::Select => {
-                self.database = self.selected(&command)?;
+                self.database = self.parse_database_number(&command)?;
                 OK
             }
             CommandKind::Config => server_info::config(&command, self.server.stores.len())?,
@@ -192,7 +196,7 @@ impl Session {
             CommandKind::Hello => self.hello(&command.args)?,
             CommandKind::Client => self.client(&command)?,
             CommandKind::Reset => {
-                self.catch_up().await;
+                self.push_pending_messages().await;
                 if !self.is_open() {
                     return Ok(None);
                 }
@@ -202,7 +206,7 @@ impl Session {
             }
             CommandKind::Quit => {
                 self.reply(OK);
-                self.hang_up();
+                self.close_after_replies();
                 return Ok(None);
             }
         };
@@ -210,28 +214,29 @@ impl Session {
     }
 
     /// The database that `SELECT` names.
-    fn selected(&self, command: &Command) -> Result<usize, ErrorReply> {
-        let ([database], _) = command.first()?;
-        let database = usize::try_from(number(database)?).ok().filter(|at| *at < self.server.stores.len());
-        database.ok_or_else(|| refusal("DB index is out of range: each --redis-prefix makes one database"))
+    fn parse_database_number(&self, command: &Command) -> Result<usize, ErrorReply> {
+        let ([database], _) = command.split_args()?;
+        let database =
+            usize::try_from(parse_integer_arg(database)?).ok().filter(|at| *at < self.server.stores.len());
+        database.ok_or_else(|| err_reply("DB index is out of range: each --redis-prefix makes one database"))
     }
 
     async fn flush(&mut self, command: &Command) -> CommandResult {
-        let own = std::slice::from_ref(self.in_time()?);
+        let own = std::slice::from_ref(self.database_unless_timed_out()?);
         for store in if command.name == "FLUSHALL" { &self.server.stores } else { own } {
             keyspace::flush(&store.clerk, command).await?;
         }
         Ok(OK)
     }
 
-    async fn quorum(&mut self) -> Result<(), ErrorReply> {
-        self.in_time()?;
-        let confirmed = self.server.health.confirm(self.end).await;
-        confirmed.map_err(ErrorReply::from).inspect_err(|refusal| self.note_failure(refusal))
+    async fn check_quorum(&mut self) -> Result<(), ErrorReply> {
+        self.database_unless_timed_out()?;
+        let confirmed = self.server.health.confirm_quorum(self.end).await;
+        confirmed.map_err(ErrorReply::from).inspect_err(|refusal| self.refuse_pipeline_if_timeout(refusal))
     }
 
     async fn info(&mut self, command: &Command) -> CommandResult {
-        let has_quorum = self.quorum().await.is_ok();
+        let has_quorum = self.check_quorum().await.is_ok();
         server_info::info(command, &self.server.stores, has_quorum).await
     }
 
@@ -241,21 +246,23 @@ impl Session {
 
     fn reply(&mut self, reply: Reply) {
         if self.is_open() {
-            reply.write(self.version, &mut self.output);
+            reply.encode(self.version, &mut self.output);
         }
-        if self.output.len() > if self.is_in() { OUTPUT_MAX } else { UNAUTHENTICATED_BYTES_MAX } {
-            self.close(refusal("unknown outcome: too many replies wait to be read, send less at once"));
+        if self.output.len() > if self.is_authenticated() { OUTPUT_MAX } else { UNAUTHENTICATED_BYTES_MAX } {
+            self.close_with_error(err_reply(
+                "unknown outcome: too many replies wait to be read, send less at once",
+            ));
         }
     }
 
     /// Ends the connection behind the replies so far.
-    fn hang_up(&mut self) {
+    fn close_after_replies(&mut self) {
         self.login_state = LoginState::Closed;
     }
 
-    fn close(&mut self, why: ErrorReply) {
+    fn close_with_error(&mut self, why: ErrorReply) {
         if std::mem::replace(&mut self.login_state, LoginState::Closed) != LoginState::Closed {
-            Reply::Error(why).write(self.version, &mut self.output);
+            Reply::Error(why).encode(self.version, &mut self.output);
         }
     }
 }

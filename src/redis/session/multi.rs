@@ -5,7 +5,7 @@ use bytes::Bytes;
 use super::{COMMAND_BYTES_MAX, Session};
 use crate::redis::commands::{Command, CommandKind};
 use crate::redis::handlers::server_info;
-use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, refusal};
+use crate::redis::reply::{CommandResult, ErrorReply, OK, Reply, err_reply};
 use crate::redis::store::WatchedKeys;
 
 const WATCHED_MAX: usize = 512;
@@ -20,7 +20,7 @@ pub(super) struct Multi {
 
 impl Multi {
     pub(super) fn queue(&mut self, command: Command) -> Result<(), ErrorReply> {
-        let on_draft = command.kind.is_drafted()
+        let on_draft = command.kind.runs_on_draft()
             || matches!(command.kind, CommandKind::Local(_) | CommandKind::Ping | CommandKind::Script);
         let on_session = matches!(
             command.kind,
@@ -31,17 +31,17 @@ impl Multi {
                 | CommandKind::Client
         );
         if !on_draft && !on_session {
-            return Err(refusal(format!("raftmap cannot run '{}' inside MULTI", command.name)));
+            return Err(err_reply(format!("raftmap cannot run '{}' inside MULTI", command.name)));
         }
-        self.bytes = self.bytes.saturating_add(command.memory());
+        self.bytes = self.bytes.saturating_add(command.memory_bytes());
         if self.bytes > COMMAND_BYTES_MAX {
-            return Err(refusal("the commands of a transaction have 4 MiB at most"));
+            return Err(err_reply("the commands of a transaction have 4 MiB at most"));
         }
         self.commands.push(command);
         Ok(())
     }
 
-    pub(super) fn spoil(&mut self) {
+    pub(super) fn mark_aborted(&mut self) {
         self.is_aborted = true;
     }
 }
@@ -49,17 +49,19 @@ impl Multi {
 impl Session {
     pub(super) async fn watch(&mut self, keys: Vec<Bytes>) -> CommandResult {
         if self.multi.is_some() {
-            return Err(refusal("WATCH inside MULTI is not allowed"));
+            return Err(err_reply("WATCH inside MULTI is not allowed"));
         }
         // A pipelined `EXEC` may follow a failed `WATCH`, and must abort: no key has this version.
-        self.read_versions(keys).await.inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))
+        self.read_watched_versions(keys)
+            .await
+            .inspect_err(|_| _ = self.watched.versions.insert("-".into(), u64::MAX))
     }
 
-    async fn read_versions(&mut self, keys: Vec<Bytes>) -> CommandResult {
+    async fn read_watched_versions(&mut self, keys: Vec<Bytes>) -> CommandResult {
         if self.watched.versions.len() + keys.len() > WATCHED_MAX {
-            return Err(refusal(format!("a connection watches {WATCHED_MAX} keys at most")));
+            return Err(err_reply(format!("a connection watches {WATCHED_MAX} keys at most")));
         }
-        let store = self.in_time()?;
+        let store = self.database_unless_timed_out()?;
         let bound = self.watched.clerk.clone().unwrap_or_else(|| store.root.with_one_cluster());
         let clerk = bound.within(&store.database.prefix);
         self.watched.clerk = Some(bound);
@@ -77,14 +79,14 @@ impl Session {
 
     pub(super) fn multi(&mut self) -> CommandResult {
         if self.multi.is_some() {
-            return Err(refusal("MULTI calls can not be nested"));
+            return Err(err_reply("MULTI calls can not be nested"));
         }
         self.multi = Some(Multi::default());
         Ok(OK)
     }
 
     pub(super) fn discard(&mut self) -> CommandResult {
-        self.multi.take().map(|_| self.unwatch()).ok_or_else(|| refusal("DISCARD without MULTI"))
+        self.multi.take().map(|_| self.unwatch()).ok_or_else(|| err_reply("DISCARD without MULTI"))
     }
 
     pub(super) async fn exec(&mut self, exec: &Command) -> CommandResult {
@@ -95,17 +97,19 @@ impl Session {
                     .into(),
             ));
         }
-        let multi = self.multi.take().ok_or_else(|| refusal("EXEC without MULTI"))?;
+        let multi = self.multi.take().ok_or_else(|| err_reply("EXEC without MULTI"))?;
         let watched = std::mem::take(&mut self.watched);
         if multi.is_aborted {
             return Err(ErrorReply("EXECABORT Transaction discarded because of previous errors.".into()));
         }
-        let Some(mut replies) = self.in_time()?.exec(&multi.commands, &watched, self.end).await? else {
+        let Some(mut replies) =
+            self.database_unless_timed_out()?.exec(&multi.commands, &watched, self.end).await?
+        else {
             return Ok(Reply::NilArray);
         };
         for (command, reply) in multi.commands.iter().zip(&mut replies) {
             *reply = Reply::from(match command.kind {
-                CommandKind::Select => self.selected(command).map(|_| OK),
+                CommandKind::Select => self.parse_database_number(command).map(|_| OK),
                 CommandKind::Config => server_info::config(command, self.server.stores.len()),
                 CommandKind::Info => self.info(command).await,
                 CommandKind::Client => self.client(command),

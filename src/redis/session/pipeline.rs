@@ -9,7 +9,7 @@ use tokio::time::Instant;
 use super::{COMMAND_BYTES_MAX, Session, UNAUTHENTICATED_BYTES_MAX};
 use crate::Error;
 use crate::redis::commands::Command;
-use crate::redis::reply::{ErrorReply, Reply, refusal};
+use crate::redis::reply::{ErrorReply, Reply, err_reply};
 use crate::redis::resp::Parser;
 use crate::redis::rounds::COMMIT_TIME_MIN;
 use crate::redis::store::{DEADLINE, DatabaseStore};
@@ -26,10 +26,14 @@ const REFUSE_AFTER_TIMEOUT_MAX: Duration = DEADLINE;
 
 impl Session {
     /// Executes the complete commands in `input` for one [`FLUSH_INTERVAL`]. Returns whether more may remain.
-    pub(in crate::redis) async fn take(&mut self, parser: &mut Parser, input: &mut BytesMut) -> bool {
+    pub(in crate::redis) async fn execute_input(
+        &mut self,
+        parser: &mut Parser,
+        input: &mut BytesMut,
+    ) -> bool {
         let (mut batch, replied) = (Vec::new(), self.output.len());
         let begun = Instant::now();
-        self.end = begun + self.store().deadline;
+        self.end = begun + self.current_database().deadline;
         while self.is_open() {
             if begun.elapsed() > FLUSH_INTERVAL && batch.is_empty()
                 || self.output.len() > replied + FLUSH_BYTES
@@ -37,17 +41,21 @@ impl Session {
                 return true;
             }
             if let Some(command) = self.singly.pop_front() {
-                self.run(command).await;
+                self.run_and_reply(command).await;
                 continue;
             }
-            let next =
-                parser.next(input, if self.is_in() { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX });
-            match next.map(|args| args.map(Command::of)) {
+            let next = parser.next_command(
+                input,
+                if self.is_authenticated() { COMMAND_BYTES_MAX } else { UNAUTHENTICATED_BYTES_MAX },
+            );
+            match next.map(|args| args.map(Command::parse)) {
                 // A lone command needs no batch.
-                Ok(Some(command)) if batch.is_empty() && input.is_empty() => self.run(command).await,
-                Ok(Some(Ok(command))) if self.may_gather(&command, batch.len()) => batch.push(command),
+                Ok(Some(command)) if batch.is_empty() && input.is_empty() => {
+                    self.run_and_reply(command).await
+                }
+                Ok(Some(Ok(command))) if self.may_join_batch(&command, batch.len()) => batch.push(command),
                 next => {
-                    self.run_gathered(std::mem::take(&mut batch)).await;
+                    self.run_batch(std::mem::take(&mut batch)).await;
                     match next {
                         Ok(Some(command)) => self.singly.push_back(command),
                         Ok(None) if self.singly.is_empty() => return false,
@@ -56,9 +64,9 @@ impl Session {
                             while let Some(command) = self.singly.pop_front()
                                 && self.is_open()
                             {
-                                self.run(command).await;
+                                self.run_and_reply(command).await;
                             }
-                            self.close(refusal(malformed));
+                            self.close_with_error(err_reply(malformed));
                         }
                     }
                 }
@@ -67,21 +75,23 @@ impl Session {
         false
     }
 
-    fn may_gather(&self, command: &Command, batch: usize) -> bool {
-        let is_plain =
-            self.is_in() && self.multi.is_none() && self.subscriptions.is_empty() && !self.is_late();
+    fn may_join_batch(&self, command: &Command, batch: usize) -> bool {
+        let is_plain = self.is_authenticated()
+            && self.multi.is_none()
+            && self.subscriptions.is_empty()
+            && !self.is_refusing_pipeline();
         let fits = match command.kind.needs_lua() {
-            true => batch < BATCH_SCRIPTS_MAX && self.store().runs_scripts(),
+            true => batch < BATCH_SCRIPTS_MAX && self.current_database().runs_scripts(),
             false => batch < BATCH_COMMANDS_MAX,
         };
-        is_plain && command.kind.is_drafted() && fits
+        is_plain && command.kind.runs_on_draft() && fits
     }
 
     /// Executes a batch in one transaction. If the transaction is rejected, the commands run one by one.
-    async fn run_gathered(&mut self, commands: Vec<Command>) {
+    async fn run_batch(&mut self, commands: Vec<Command>) {
         let replies = match commands.len() {
             ..2 => None,
-            count => match self.store().batch(&commands, self.end).await {
+            count => match self.current_database().execute_batch(&commands, self.end).await {
                 Ok(replies) => Some(replies),
                 Err(
                     Error::TooLarge(_)
@@ -89,32 +99,32 @@ impl Session {
                     | Error::Unsupported(_)
                     | Error::QuotaExceeded { .. }
                     | Error::NoSpace,
-                ) if !self.is_nearly_over() => None,
+                ) if !self.is_too_late_to_commit() => None,
                 Err(error) => {
                     let refusal = ErrorReply::from(error);
-                    self.note_failure(&refusal);
+                    self.refuse_pipeline_if_timeout(&refusal);
                     Some(vec![Reply::Error(refusal); count])
                 }
             },
         };
         let Some(replies) = replies else { return self.singly.extend(commands.into_iter().map(Ok)) };
         self.reply_all(replies);
-        self.end = Instant::now() + self.store().deadline;
+        self.end = Instant::now() + self.current_database().deadline;
     }
 
-    fn is_nearly_over(&self) -> bool {
+    fn is_too_late_to_commit(&self) -> bool {
         Instant::now() + COMMIT_TIME_MIN > self.end
     }
 
     /// Starts refusing the rest of the pipeline if the failure is a timeout.
-    pub(super) fn note_failure(&mut self, ErrorReply(why): &ErrorReply) {
-        if self.is_nearly_over() && (why.contains("TRYAGAIN") || why.contains("unknown outcome")) {
+    pub(super) fn refuse_pipeline_if_timeout(&mut self, ErrorReply(why): &ErrorReply) {
+        if self.is_too_late_to_commit() && (why.contains("TRYAGAIN") || why.contains("unknown outcome")) {
             self.late_until = Some(Instant::now() + REFUSE_AFTER_TIMEOUT_MAX);
-            self.server.health.doubt();
+            self.server.health.request_check();
         }
     }
 
-    pub(in crate::redis) fn is_late(&self) -> bool {
+    pub(in crate::redis) fn is_refusing_pipeline(&self) -> bool {
         self.late_until.is_some_and(|until| Instant::now() < until)
     }
 
@@ -124,12 +134,12 @@ impl Session {
     }
 
     /// The selected database, for a command that needs the cluster.
-    pub(super) fn in_time(&self) -> Result<&DatabaseStore, ErrorReply> {
-        match self.is_late() {
+    pub(super) fn database_unless_timed_out(&self) -> Result<&DatabaseStore, ErrorReply> {
+        match self.is_refusing_pipeline() {
             true => {
                 Err(ErrorReply("TRYAGAIN not done: an earlier command of this pipeline timed out".into()))
             }
-            false => Ok(self.store()),
+            false => Ok(self.current_database()),
         }
     }
 }

@@ -250,7 +250,7 @@ fn answers() {
         (
             "batch",
             Ask::WriteBatch(
-                raftmap::kv::WriteBatch::of(
+                raftmap::kv::WriteBatch::from_commands(
                     RequestId { session, sequence, acked_below },
                     &[command.clone(), Command::Delete { key: key.clone() }],
                 )

@@ -25,7 +25,7 @@ fn read<'a>(pieces: impl IntoIterator<Item = &'a [u8]>) -> Vec<Result<Vec<Bytes>
     for piece in pieces {
         input.extend_from_slice(piece);
         while !matches!(commands.last(), Some(Err(_)))
-            && let Some(command) = parser.next(&mut input, 4 << 20).transpose()
+            && let Some(command) = parser.next_command(&mut input, 4 << 20).transpose()
         {
             commands.push(command);
         }

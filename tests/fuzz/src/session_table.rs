@@ -53,12 +53,12 @@ fn run_entries(mut input: Input<'_>) {
         let position = Position::new(map.applied().index.0 + 1, 1);
         assert_eq!(map.apply(position, proposal.clone()).unwrap(), expected, "entry {entry}: {proposal:?}");
         if input.below(16) == 15 {
-            model.check(&map);
+            model.assert_equals(&map);
             map = restored(&map, 1 + usize::from(input.byte()));
-            model.restored();
+            model.forget_fingerprints();
         }
     }
-    model.check(&map);
+    model.assert_equals(&map);
     restored(&map, 4096);
 }
 

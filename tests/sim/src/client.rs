@@ -55,7 +55,7 @@ fn machine(setup: &Setup, dice: &mut Dice) -> ClientMachine {
         dice.shuffled(setup.nodes).into_iter().map(|at| ServerAddress::Remote(address(at).into())).collect();
     let mut machine = ClientMachine::new(servers, setup.load.window);
     if setup.load.keeps_up {
-        machine.keep_up();
+        machine.start_member_refresh();
     }
     machine
 }
@@ -108,11 +108,11 @@ impl World {
         let name = Bytes::from(key.clone());
         let deadline = now + load.deadline;
         let (what, call) = if client.dice.permille(load.reads) {
-            (What::Read, client.machine.read(now, deadline, Query::Get { key: name }, Reads::Newest))
+            (What::Read, client.machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest))
         } else {
             let version = self.versions.get(&key).copied().unwrap_or(0);
             let (what, command) = draw_write(client, is_log, name, token, version, load.filler);
-            (what, client.machine.write(now, deadline, command))
+            (what, client.machine.start_write(now, deadline, command))
         };
         self.called(at, call, key, what);
     }
@@ -123,8 +123,8 @@ impl World {
         let name = Bytes::copy_from_slice(key.as_bytes());
         let machine = &mut self.clients[at].machine;
         let call = match command(name.clone(), &what) {
-            Some(command) => machine.write(now, deadline, command),
-            None => machine.read(now, deadline, Query::Get { key: name }, Reads::Newest),
+            Some(command) => machine.start_write(now, deadline, command),
+            None => machine.start_read(now, deadline, Query::Get { key: name }, Reads::Newest),
         };
         self.called(at, call, key.to_owned(), what);
         self.history.len() - 1
@@ -151,7 +151,7 @@ impl World {
     /// Does what the clerk wants done.
     pub fn client_acts(&mut self, at: usize) {
         loop {
-            let outputs = self.clients[at].machine.outputs();
+            let outputs = self.clients[at].machine.take_outputs();
             if outputs.is_empty() {
                 break;
             }
@@ -166,8 +166,9 @@ impl World {
         }
         self.check_loans_for(at);
         let client = &mut self.clients[at];
-        let flush = self.setup.packs.filter(|_| client.machine.unflushed() > 0).map(|wait| self.now + wait);
-        if let Some(wake) = client.machine.wake_at().into_iter().chain(flush).min()
+        let flush =
+            self.setup.packs.filter(|_| client.machine.unflushed_writes() > 0).map(|wait| self.now + wait);
+        if let Some(wake) = client.machine.next_tick_at().into_iter().chain(flush).min()
             && client.wake.is_none_or(|earlier| wake < earlier || earlier < self.now)
         {
             let wake = wake.max(self.now + Duration::from_micros(1));
@@ -194,7 +195,7 @@ impl World {
         }
         let running = self.nodes[node].life.as_ref().is_some_and(|life| life.paused.is_none());
         if !ok || !running {
-            self.clients[client].machine.connect_failed(self.now, server, "nobody answers".into());
+            self.clients[client].machine.on_connect_failed(self.now, server, "nobody answers".into());
             return self.client_acts(client);
         }
         let life = self.nodes[node].lives;
@@ -203,11 +204,11 @@ impl World {
         let info = self.server_info(node);
         self.clients[client].told.insert(server, info);
         // Every other client is of an earlier release.
-        self.clients[client].machine.use_batches(self.setup.packs.is_some() && client.is_multiple_of(2));
+        self.clients[client].machine.set_batching(self.setup.packs.is_some() && client.is_multiple_of(2));
         let timing = ServerTiming::new(self.setup.timing.heartbeat, self.setup.timing.election_min);
         let timing = Some(timing).filter(|_| self.setup.tells_timing() && info.is_since_0_4);
-        self.clients[client].machine.greeted(server, self.nodes[node].id(), timing);
-        self.clients[client].machine.identify(self.now, server, info);
+        self.clients[client].machine.on_welcome(server, self.nodes[node].id(), timing);
+        self.clients[client].machine.on_server_info(self.now, server, info);
         self.client_acts(client);
     }
 
@@ -243,7 +244,7 @@ impl World {
         let Some(connection) = self.connections.open.get(&number) else { return };
         let takes_packs = !self.is_released_server(connection.node);
         assert!(takes_packs || !request.body.is_since_0_3(), "a released server cannot read {request:?}");
-        if matches!(&request.body, Ask::WriteBatch(batch) if batch.transactions() > 0) {
+        if matches!(&request.body, Ask::WriteBatch(batch) if batch.transaction_count() > 0) {
             assert!(self.is_since_0_4(connection.node), "a server of 0.3.0 cannot read {request:?}");
             self.trace.sometimes("a write batch held a transaction");
         }
@@ -307,9 +308,9 @@ impl World {
         // The notice that precedes a response where the node has got its id since the welcome.
         let client = &mut self.clients[connection.client];
         if info.cluster.id().is_some() && client.told.insert(connection.server, info) != Some(info) {
-            client.machine.identify(self.now, connection.server, info);
+            client.machine.on_server_info(self.now, connection.server, info);
         }
-        client.machine.response(self.now, connection.server, response);
+        client.machine.on_response(self.now, connection.server, response);
         self.client_acts(connection.client);
     }
 
@@ -339,7 +340,7 @@ impl World {
         let client = &mut self.clients[connection.client];
         if client.links.get(&connection.server) == Some(&number) {
             client.links.remove(&connection.server);
-            client.machine.link_down(self.now, connection.server);
+            client.machine.on_link_down(self.now, connection.server);
             self.client_acts(connection.client);
         }
     }
@@ -407,10 +408,10 @@ impl World {
         self.trace.sometimes("a call ended as unknown");
         let client = &mut self.clients[at];
         if client.dice.permille(self.setup.load.forget) {
-            client.machine.forget(self.now, call);
+            client.machine.forget_call(self.now, call);
             return self.end(at, call, End::Unknown);
         }
-        client.machine.resume(self.now, call, self.now + self.setup.load.deadline);
+        client.machine.resume_unknown_call(self.now, call, self.now + self.setup.load.deadline);
     }
 
     fn end_of(&mut self, number: usize, answer: Answer) -> End {

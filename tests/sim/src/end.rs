@@ -282,7 +282,7 @@ impl World {
             let Some(life) = &node.life else { panic!("node {} does not run at the end", node.id()) };
             let (applied, digest) = (life.replica.map().applied_index(), node.digest(life.replica.map()));
             let digest = digest.expect("all damage is repaired");
-            self.model.iter().for_each(|model| model.check(&life.replica.map().blocking()));
+            self.model.iter().for_each(|model| model.check(&life.replica.map().blocking_clone()));
             self.must(self.keeps_little(at));
             let checked = self.watch.digest(node.id(), applied, digest);
             self.must(checked);
@@ -312,7 +312,7 @@ impl World {
     /// The map itself is the last to answer.
     fn read_all(&mut self) {
         let map = self.healthy().find_map(|node| node.life.as_ref()).expect("somebody runs").replica.map();
-        let map = map.blocking();
+        let map = map.blocking_clone();
         let keys: BTreeSet<&String> = self.history.iter().map(|call| &call.key).collect();
         let read = |key: &String| {
             let found = map.get(key.as_bytes()).unwrap()?;

@@ -84,11 +84,11 @@ impl World {
         let call = match task.next.clone() {
             Next::Read if client.stopped => return,
             Next::Read if number == TASKS - 1 => {
-                machine.transact(now, deadline, Transaction::new().add(KEY, 1))
+                machine.start_transaction(now, deadline, Transaction::new().add(KEY, 1))
             }
             Next::Read => {
                 (task.conflicts, task.length, task.begun) = (0, Duration::ZERO, now);
-                machine.read_at_leader(
+                machine.start_unconfirmed_read(
                     now,
                     deadline,
                     Query::Select(Select { conditions: Vec::new(), wanted: Wanted::Ttls(keys) }),
@@ -96,7 +96,11 @@ impl World {
             }
             Next::Take(ticket) => {
                 let (cover, length_ms) = (Cover { keys, ranges: Vec::new() }, task.length.as_millis() as u32);
-                machine.ask(now, deadline, Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into()))
+                machine.start_request(
+                    now,
+                    deadline,
+                    Ask::Turn(TurnRequest::Take { ticket, cover, length_ms }.into()),
+                )
             }
             Next::Commit(found, ticket) => {
                 let (sum, version) = found.map_or((0, 0), |found| {
@@ -104,7 +108,7 @@ impl World {
                 });
                 let increment =
                     Transaction::new().when(Condition::at(KEY, version)).put(KEY, (sum + 1u64).to_string());
-                machine.transact_in_turn(now, deadline, increment, ticket)
+                machine.start_transaction_in_turn(now, deadline, increment, ticket)
             }
         };
         client.recipes.hot_key.open.insert(call, number);
@@ -149,7 +153,7 @@ impl World {
                 if matches!(result, Ok(Transacted::Unmet { .. })) {
                     task.conflicts = if is_calm { task.conflicts + 1 } else { 0 };
                     assert!(task.conflicts <= CONFLICTS_MAX, "client {at} starves on a hot key: {task:?}");
-                    task.length = Turn::length_after(task.length, now - task.begun);
+                    task.length = Turn::length_after_conflict(task.length, now - task.begun);
                     Next::Take(Ticket(client.dice.below(u64::MAX)))
                 } else {
                     pause = client.dice.time(Duration::ZERO, Duration::from_millis(20));
@@ -161,7 +165,7 @@ impl World {
                     self.setup.hot_key != Some(Calm::Always),
                     "a call on a hot key has failed: {ending:?}"
                 );
-                client.machine.forget(now, call);
+                client.machine.forget_call(now, call);
                 pause = Duration::from_millis(20);
                 Next::Read
             }

@@ -15,7 +15,8 @@ const AGES: [Duration; 2] = [Duration::from_millis(20), Duration::from_millis(50
 
 /// The index of the state that a linearizable read finds in this loan, if the loan serves one.
 pub fn newest(lent: &LentMap) -> Option<Index> {
-    lent.serves(Reads::Newest, ReadFloor::default(), Duration::default).then(|| lent.map.applied_index())
+    lent.is_fresh_enough(Reads::Newest, ReadFloor::default(), Duration::default)
+        .then(|| lent.map.applied_index())
 }
 
 impl World {
@@ -66,7 +67,7 @@ impl World {
         let bounded = AGES.map(|age| (Reads::Within(age), model.index_at(now.saturating_sub(age))));
         for lent in self.nodes.iter().filter_map(|node| node.life.as_ref()?.lent.as_ref()) {
             for (reads, due) in [(Reads::Own, 0), (Reads::Any, 0)].into_iter().chain(bounded) {
-                if lent.serves(reads, floor, || now) {
+                if lent.is_fresh_enough(reads, floor, || now) {
                     let (index, due) = (lent.map.applied_index().0, due.max(client.recipes.seen));
                     assert!(
                         index >= due,

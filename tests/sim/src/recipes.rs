@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use raftmap::clerk::lease::queue::{LeasedKey, QueueState, WaitQueue, sure_until};
+use raftmap::clerk::lease::queue::{LeasedKey, QueueState, WaitQueue, lease_valid_until};
 use raftmap::clerk::machine::{CallId, CallOutcome};
 use raftmap::clerk::watch::cursor::{Cursor, MirrorState};
 use raftmap::kv::{Outcome, Select, Selected, Wanted, WantedKey, WatchRequest};
@@ -95,11 +95,11 @@ fn followed() -> Keys {
 
 /// Joins the line only as a holder.
 fn take_free(permits: u32) -> Transaction {
-    line().join(b"", TTL).when(line().has_free(permits))
+    line().join_transaction(b"", TTL).when(line().free_permit_condition(permits))
 }
 
 fn line() -> WaitQueue {
-    WaitQueue::of(b"r/lock")
+    WaitQueue::for_lock(b"r/lock")
 }
 
 impl Default for Recipes {
@@ -128,8 +128,8 @@ impl Recipes {
         let reads = dice.pick(&[Reads::Newest, Reads::Own]);
         let follow = |follow: WatchRequest| Asked::Read(Query::WatchRequest(follow.into()), reads);
         match recipe {
-            Recipe::Follow => follow(self.mirror.question(WAIT_MS)),
-            Recipe::Watch => follow(self.cursor.question(WAIT_MS)),
+            Recipe::Follow => follow(self.mirror.next_request(WAIT_MS)),
+            Recipe::Watch => follow(self.cursor.next_request(WAIT_MS)),
             Recipe::Transfer => self.transfer.take().map(Asked::Commit).unwrap_or_else(|| {
                 let wanted = Wanted::Keys(ACCOUNTS.map(|key| WantedKey(key.into())).into());
                 Asked::Read(Query::Select(Select { conditions: Vec::new(), wanted }), reads)
@@ -139,16 +139,18 @@ impl Recipes {
             }
             Recipe::Lock => match (&self.standing, dice.below(8)) {
                 (None, 0..3) => Asked::Commit(take_free(permits)),
-                (None, _) => Asked::Commit(line().join(b"", TTL)),
+                (None, _) => Asked::Commit(line().join_transaction(b"", TTL)),
                 (Some(Standing { place, holds: true, .. }), 0) => {
-                    let leave = place.leave();
+                    let leave = place.removal_transaction();
                     self.standing = None;
                     Asked::Commit(leave)
                 }
                 (Some(Standing { place, holds: false, .. }), 0..4) => {
-                    Asked::Read(Query::Scan(line().look(place)), Reads::Newest)
+                    Asked::Read(Query::Scan(line().scan_up_to(place)), Reads::Newest)
                 }
-                (Some(Standing { place, .. }), _) => Asked::Commit(place.renew(Transaction::new(), TTL)),
+                (Some(Standing { place, .. }), _) => {
+                    Asked::Commit(place.add_renewal(Transaction::new(), TTL))
+                }
             },
             Recipe::HotKey(_) => unreachable!("it makes its own calls"),
             Recipe::Snapshot => Asked::Read(Query::Snapshot(self.reader.next(dice).into()), reads),
@@ -170,7 +172,7 @@ impl Recipes {
         let told = self
             .told
             .get_or_insert_with(|| view.iter().map(|(key, found)| (key.clone(), found.clone())).collect());
-        for change in self.mirror.update().into_iter().flat_map(|update| update.changes) {
+        for change in self.mirror.take_update().into_iter().flat_map(|update| update.changes) {
             let before = match change.now {
                 Some(now) => told.insert(change.key, now),
                 None => told.remove(&change.key),
@@ -273,8 +275,8 @@ impl World {
             client.recipes.next(recipe, permits, &mut client.dice)
         };
         let call = match asked.clone() {
-            Asked::Read(query, reads) => client.machine.read(sent, deadline, query, reads),
-            Asked::Commit(transaction) => client.machine.transact(sent, deadline, transaction),
+            Asked::Read(query, reads) => client.machine.start_read(sent, deadline, query, reads),
+            Asked::Commit(transaction) => client.machine.start_transaction(sent, deadline, transaction),
         };
         client.recipes.open.insert(call, Open { recipe, asked, sent, seen: client.recipes.seen });
         self.client_acts(at);
@@ -287,7 +289,7 @@ impl World {
         let Some(open) = self.clients[at].recipes.open.remove(&call) else { return };
         self.cook_later(at, open.recipe);
         let CallOutcome::Done(answer) = ending else {
-            return self.clients[at].machine.forget(self.now, call);
+            return self.clients[at].machine.forget_call(self.now, call);
         };
         self.check_age(&open, answer.index().expect("all of these tell of a state").0);
         *self.checked.entry("answers by model").or_default() += 1;
@@ -320,14 +322,14 @@ impl World {
             (Answer::WatchResponse(followed), Asked::Read(Query::WatchRequest(asked), _))
                 if open.recipe == Recipe::Follow =>
             {
-                own.mirror.take(&asked, *followed);
+                own.mirror.apply_response(&asked, *followed);
                 if own.told.is_none() || client.dice.below(2) == 0 {
                     own.check_mirror(model);
                 }
             }
             (Answer::WatchResponse(followed), _) => {
                 let (before, until) = (own.cursor.clone(), followed.index);
-                check_events(model, &before, until, own.cursor.take(*followed));
+                check_events(model, &before, until, own.cursor.apply_response(*followed));
             }
             (Answer::Selected { index, selected: Selected::Values(found) }, _) => {
                 assert_eq!(found, ACCOUNTS.map(|key| model.get(key.as_bytes(), index.0).cloned()));
@@ -339,23 +341,30 @@ impl World {
             }
             (Answer::Got { index, found }, _) => assert_eq!(found.as_ref(), model.get(b"reg-0", index.0)),
             (Answer::Page { page, .. }, _) => {
-                own.standing =
-                    own.standing.take().and_then(|standing| match standing.place.turn(&page, permits) {
+                own.standing = own.standing.take().and_then(|standing| {
+                    match standing.place.queue_state(&page, permits) {
                         QueueState::Gone => None,
                         turn => Some(Standing { holds: turn == QueueState::Holds, ..standing }),
-                    });
+                    }
+                });
             }
             (Answer::Transacted { index, result }, Asked::Commit(asked)) => {
                 assert_eq!(model.entry(index.0).outcome, Some(Outcome::Transacted { at: index, result }));
                 match result {
                     _ if open.recipe != Recipe::Lock => {}
-                    Ok(Transacted::Done { version, .. }) if asked == line().join(b"", TTL) => {
-                        own.standing =
-                            Some(Standing { place: line().place(version), sure_until: sure, holds: false });
+                    Ok(Transacted::Done { version, .. }) if asked == line().join_transaction(b"", TTL) => {
+                        own.standing = Some(Standing {
+                            place: line().entry_at_version(version),
+                            sure_until: sure,
+                            holds: false,
+                        });
                     }
                     Ok(Transacted::Done { version, .. }) if asked == take_free(permits) => {
-                        own.standing =
-                            Some(Standing { place: line().place(version), sure_until: sure, holds: true });
+                        own.standing = Some(Standing {
+                            place: line().entry_at_version(version),
+                            sure_until: sure,
+                            holds: true,
+                        });
                     }
                     Ok(Transacted::Done { .. }) => {
                         own.standing.iter_mut().for_each(|standing| standing.sure_until = sure)
@@ -371,7 +380,8 @@ impl World {
     /// token is reliable.
     fn sure_until(&self, sent: Duration) -> Duration {
         let fastest = self.setup.clocks.iter().max().copied().unwrap_or(1_000) as u32;
-        let own = if self.setup.faults.leap { Duration::ZERO } else { sure_until(Duration::ZERO, TTL) };
+        let own =
+            if self.setup.faults.leap { Duration::ZERO } else { lease_valid_until(Duration::ZERO, TTL) };
         sent + own * 1_000 / (fastest * 95 / 100)
     }
 

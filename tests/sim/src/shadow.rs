@@ -21,7 +21,7 @@ pub fn marks(entry: &Entry) -> impl Iterator<Item = (Index, Mark)> + use<> {
 pub fn is_span_with_transaction(entry: &Entry) -> bool {
     let (count, body) = span_body(&entry.payload);
     kind(&entry.payload) == Ok(Kind::Span)
-        && Span::decode(count, body).is_ok_and(|span| span.transactions() > 0)
+        && Span::decode(count, body).is_ok_and(|span| span.transaction_count() > 0)
 }
 
 /// The proposal at each index of an entry; none for an entry of Raft's own.

@@ -46,7 +46,7 @@ impl Runner for Thread {
     }
 
     fn read_ahead(&self, map: &StateMachine, keys: Vec<Vec<u8>>) {
-        keys.iter().filter(|_| self.reads_ahead).for_each(|key| map.read_ahead(key));
+        keys.iter().filter(|_| self.reads_ahead).for_each(|key| map.warm_block_cache(key));
     }
 }
 

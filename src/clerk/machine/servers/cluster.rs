@@ -22,7 +22,7 @@ impl Servers {
     }
 
     /// Treats a server that is too old to report its cluster like one that has none.
-    pub fn doubt_cluster(&mut self, server: ServerId) {
+    pub fn treat_as_without_cluster_id(&mut self, server: ServerId) {
         if let Some(found) = self.list.get_mut(server.0).filter(|found| !found.is_since_0_3) {
             found.cluster = NodeCluster::NoId;
         }
@@ -56,24 +56,24 @@ impl Servers {
     }
 
     /// The connected remote servers.
-    pub fn remote_links(&self) -> Vec<ServerId> {
+    pub fn connected_remote_servers(&self) -> Vec<ServerId> {
         let up = self.list.iter().enumerate().filter(|(_, server)| server.link == LinkState::Up);
         up.map(|(at, _)| ServerId(at)).filter(|server| self.address(*server).is_some()).collect()
     }
 
     /// Whether any connected server counts as part of this client's cluster.
-    pub fn any_is_up_for_us(&self) -> bool {
-        self.list.iter().any(Server::is_up_for_us)
+    pub fn any_is_up_in_our_cluster(&self) -> bool {
+        self.list.iter().any(Server::is_up_in_our_cluster)
     }
 
     /// Whether a server other than `than` may still respond for this client's cluster: it is connected, it has not been tried
     /// recently, or it refused the connection without reporting its cluster.
-    pub fn another_may_answer(&self, now: Duration, than: ServerId) -> bool {
+    pub fn another_server_may_respond(&self, now: Duration, than: ServerId) -> bool {
         let has_failed = |(at, failure): &(Duration, ConnectFailure)| {
             now < *at + FAILURE_REMEMBERED_FOR && failure.cause != ConnectFailureKind::Refusal
         };
         let may_answer = |server: &Server| match server.link {
-            LinkState::Up | LinkState::Gone => server.is_up_for_us(),
+            LinkState::Up | LinkState::Gone => server.is_up_in_our_cluster(),
             LinkState::Down { .. } | LinkState::Connecting { .. } => {
                 !server.unreached.as_ref().is_some_and(has_failed)
             }

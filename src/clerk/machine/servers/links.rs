@@ -13,12 +13,12 @@ const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
 
 impl Servers {
     /// The server's current handshake timeout.
-    pub fn handshake(&self, server: ServerId) -> Duration {
+    pub fn handshake_timeout(&self, server: ServerId) -> Duration {
         self.list.get(server.0).map_or(HANDSHAKE_TIMEOUTS.0, |server| server.handshake)
     }
 
     /// A connection was established.
-    pub fn link_up(&mut self, server: ServerId) {
+    pub fn mark_connected(&mut self, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         found.link = LinkState::Up;
         found.handshake = HANDSHAKE_TIMEOUTS.0;
@@ -30,35 +30,38 @@ impl Servers {
     }
 
     /// A connection could not be made.
-    pub fn connect_failed(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
+    pub fn record_connect_failure(&mut self, now: Duration, server: ServerId, why: ConnectFailure) {
         if let Some(found) = self.list.get_mut(server.0) {
             found.unreached = Some((now, why));
             found.handshake = (found.handshake * 2).min(HANDSHAKE_TIMEOUTS.1);
         }
-        self.link_down(now, server);
+        self.mark_disconnected(now, server);
     }
 
     /// Why no server is connected: the latest failure of the most permanent kind.
-    pub fn unreached(&self) -> Option<&ConnectFailure> {
+    pub fn worst_connect_failure(&self) -> Option<&ConnectFailure> {
         let failures = self.list.iter().filter_map(|server| server.unreached.as_ref());
         let latest = failures.max_by_key(|(at, failure)| (failure.cause, *at));
         latest.map(|(_, failure)| failure).filter(|_| !self.any_is_up())
     }
 
     /// Why the latest connection attempt to `address` failed, if it did.
-    pub fn unreached_at(&self, address: SocketAddr) -> Option<&ConnectFailure> {
-        let server = self.list.iter().find(|server| server.is_at(&address.into()))?;
+    pub fn connect_failure_at(&self, address: SocketAddr) -> Option<&ConnectFailure> {
+        let server = self.list.iter().find(|server| server.has_address(&address.into()))?;
         server.unreached.as_ref().map(|(_, failure)| failure)
     }
 
     /// Whether redirects to `address` are ignored, because they have led in a circle.
-    pub fn is_circle(&self, now: Duration, address: SocketAddr) -> bool {
-        self.list.iter().any(|server| server.is_at(&address.into()) && now < server.redirects.ignored_until)
+    pub fn is_redirect_loop(&self, now: Duration, address: SocketAddr) -> bool {
+        self.list
+            .iter()
+            .any(|server| server.has_address(&address.into()) && now < server.redirects.ignored_until)
     }
 
     /// Whether every server has been tried and has failed permanently. Once one reports a revocation, silence counts as that.
-    pub fn is_hopeless(&self) -> bool {
-        let is_revoked = self.unreached().is_some_and(|failure| failure.cause == ConnectFailureKind::Revoked);
+    pub fn have_all_failed_permanently(&self) -> bool {
+        let is_revoked =
+            self.worst_connect_failure().is_some_and(|failure| failure.cause == ConnectFailureKind::Revoked);
         let is_hopeless = |server: &Server| {
             let cause = server.unreached.as_ref().map(|(_, failure)| failure.cause);
             match server.link {
@@ -69,7 +72,7 @@ impl Servers {
                 LinkState::Down { .. } => cause == Some(ConnectFailureKind::Stranger),
             }
         };
-        self.list.iter().all(is_hopeless) && !self.all_gone()
+        self.list.iter().all(is_hopeless) && !self.are_all_gone()
     }
 
     /// Makes the next call try all servers again.
@@ -78,7 +81,7 @@ impl Servers {
     }
 
     /// A connection ended, or could not be made.
-    pub fn link_down(&mut self, now: Duration, server: ServerId) {
+    pub fn mark_disconnected(&mut self, now: Duration, server: ServerId) {
         let Some(found) = self.list.get_mut(server.0) else { return };
         // The next connection starts without outstanding requests.
         found.awaited_since = None;
@@ -86,12 +89,12 @@ impl Servers {
             ServerAddress::Remote(_) => LinkState::Down { retry_at: now + RECONNECT_PAUSE },
             ServerAddress::Local { .. } => LinkState::Gone,
         };
-        self.leave(now, server);
+        self.switch_away_from(now, server);
     }
 
     /// Switches to a connected server, or returns one to connect to: the current server first, then the following ones while none
     /// has responded.
-    pub fn connect(&mut self, now: Duration) -> Option<ServerId> {
+    pub fn next_to_connect(&mut self, now: Duration) -> Option<ServerId> {
         for step in 0..self.list.len() {
             let at = (self.current + step) % self.list.len();
             let server = self.list.get_mut(at)?;
@@ -113,7 +116,7 @@ impl Servers {
     }
 
     /// Returns every server that can be dialed now, for the benefit of later calls.
-    pub fn connect_all(&mut self, now: Duration) -> impl Iterator<Item = ServerId> {
+    pub fn all_due_to_connect(&mut self, now: Duration) -> impl Iterator<Item = ServerId> {
         self.list.iter_mut().enumerate().filter_map(move |(at, server)| {
             let due = matches!(server.link, LinkState::Down { retry_at } if retry_at <= now);
             due.then(|| {
@@ -123,8 +126,8 @@ impl Servers {
         })
     }
 
-    /// When `connect` may have more to do. Only future times count, because all that was due has been done.
-    pub fn connect_at(&self, now: Duration) -> Option<Duration> {
+    /// When `next_to_connect` may have more to do. Only future times count, because all that was due has been done.
+    pub fn next_connect_at(&self, now: Duration) -> Option<Duration> {
         let times = self.list.iter().filter_map(|server| match server.link {
             LinkState::Connecting { since } => Some(since + self.retry_timing.stagger),
             LinkState::Down { retry_at } => Some(retry_at),

@@ -30,7 +30,9 @@ impl Default for RetryTiming {
 
 impl RetryTiming {
     /// The pace for members with these timings. The quickest of them is the first to campaign.
-    pub(in crate::clerk::machine) fn of(timings: impl Iterator<Item = ServerTiming>) -> Self {
+    pub(in crate::clerk::machine) fn from_server_timings(
+        timings: impl Iterator<Item = ServerTiming>,
+    ) -> Self {
         timings.fold(Self::default(), |retry_timing, timing| {
             let heartbeat = Duration::from_millis(timing.heartbeat_ms.into()).max(HEARTBEAT_MIN);
             // A follower's timer may have run for one heartbeat when the leader dies.

@@ -10,28 +10,29 @@ use crate::wire::client::ServerTiming;
 
 impl Servers {
     /// Records what a server's welcome says of its node.
-    pub fn greeted(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
+    pub fn record_welcome(&mut self, server: ServerId, node: NodeId, timing: Option<ServerTiming>) {
         if let Some(found) = self.list.get_mut(server.0) {
             (found.node, found.timing) = (Some(node), timing);
         }
-        self.retry_timing = RetryTiming::of(self.list.iter().filter_map(|server| server.timing));
+        self.retry_timing =
+            RetryTiming::from_server_timings(self.list.iter().filter_map(|server| server.timing));
     }
 
-    pub(in crate::clerk::machine) fn pace(&self) -> RetryTiming {
+    pub(in crate::clerk::machine) fn retry_timing(&self) -> RetryTiming {
         self.retry_timing
     }
 
     /// A request was sent `now`. There is no search if the calls leave a silent server sooner than it can have a successor.
-    pub(in crate::clerk::machine) fn expect_response(&mut self, now: Duration) {
+    pub(in crate::clerk::machine) fn schedule_search_after_request(&mut self, now: Duration) {
         if let Some(after) =
             self.retry_timing.search_after.filter(|after| *after < SILENCE_TIMEOUT && self.list.len() > 1)
         {
-            self.search_at(now + after);
+            self.schedule_search(now + after);
         }
     }
 
     /// Makes a search due at this time at the latest.
-    pub(in crate::clerk::machine) fn search_at(&mut self, at: Duration) {
+    pub(in crate::clerk::machine) fn schedule_search(&mut self, at: Duration) {
         self.search_at = Some(self.search_at.map_or(at, |earlier| earlier.min(at)));
     }
 
@@ -48,17 +49,17 @@ impl Servers {
     }
 
     /// When the current server last sent any response.
-    pub(in crate::clerk::machine) fn current_heard(&self) -> Duration {
+    pub(in crate::clerk::machine) fn current_last_response_at(&self) -> Duration {
         self.list.get(self.current).map_or(Duration::ZERO, |server| server.last_response_at)
     }
 
     /// When the current server was first asked after that.
-    pub(in crate::clerk::machine) fn current_asked(&self) -> Option<Duration> {
+    pub(in crate::clerk::machine) fn current_awaited_since(&self) -> Option<Duration> {
         self.list.get(self.current)?.awaited_since
     }
 
     /// The connected servers that are another node than the current one.
-    pub(in crate::clerk::machine) fn other_nodes(&self) -> Vec<ServerId> {
+    pub(in crate::clerk::machine) fn other_connected_nodes(&self) -> Vec<ServerId> {
         let current = self.list.get(self.current).and_then(|server| server.node);
         let others = self
             .list
@@ -69,12 +70,12 @@ impl Servers {
     }
 
     /// Whether a connected server is this node.
-    pub(in crate::clerk::machine) fn knows(&self, node: NodeId) -> bool {
+    pub(in crate::clerk::machine) fn is_connected_to_node(&self, node: NodeId) -> bool {
         self.list.iter().any(|server| server.link == LinkState::Up && server.node == Some(node))
     }
 
     /// Leaves the silent current server for one that has proved to lead.
-    pub(in crate::clerk::machine) fn succeed(&mut self, now: Duration, leader: ServerId) {
+    pub(in crate::clerk::machine) fn switch_to_new_leader(&mut self, now: Duration, leader: ServerId) {
         if let Some(silent) = self.list.get_mut(self.current) {
             (silent.suspect_until, silent.awaited_since) = (now + SUSPECT_DURATION, None);
         }

@@ -1,6 +1,6 @@
 //! Inserts a full page of new pairs at once, as a load in key order allows.
 
-use super::{Branch, Child, RetainedMemory, Tree, writable};
+use super::{Branch, Child, RetainedMemory, Tree, make_branch_writable};
 use crate::kv::snapshot::format::StoredPair;
 use crate::kv::store::page::{PAGE_BYTES, StoredPage};
 use crate::kv::store::separators::{self, BRANCH_CHILDREN_MAX};
@@ -10,8 +10,11 @@ impl Tree {
     /// nothing, unless all are new, and belong right after one pair of a page that has no room for them.
     pub(in crate::kv) fn put_page(&mut self, pairs: &[StoredPair<'_>]) -> bool {
         let [first, .., last] = pairs else { return false };
-        let is_stored =
-            writable(&mut self.root, &mut self.retained).put_page(pairs, (*first, *last), &mut self.retained);
+        let is_stored = make_branch_writable(&mut self.root, &mut self.retained).put_page(
+            pairs,
+            (*first, *last),
+            &mut self.retained,
+        );
         self.split_root_if_wide();
         is_stored
     }
@@ -25,13 +28,13 @@ impl Branch {
         (first, last): (StoredPair<'_>, StoredPair<'_>),
         retained: &mut RetainedMemory,
     ) -> bool {
-        let at = self.separators.place(first.key);
-        if at != self.separators.place(last.key) {
+        let at = self.separators.child_index(first.key);
+        if at != self.separators.child_index(last.key) {
             return false;
         }
         match self.children.get_mut(at) {
             Some(Child::Branch(below)) => {
-                let below = writable(below, retained);
+                let below = make_branch_writable(below, retained);
                 let is_stored = below.put_page(pairs, (first, last), retained);
                 if below.children.len() > BRANCH_CHILDREN_MAX {
                     let (separator, right) = below.split();
@@ -40,18 +43,20 @@ impl Branch {
                 is_stored
             }
             Some(Child::Page(page)) if page.records().len() + first.length() > PAGE_BYTES => {
-                let Some((before @ [_, ..], after)) = page.around(first.key, last.key) else { return false };
-                let later = (!after.is_empty()).then(|| StoredPage::copy(after));
+                let Some((before @ [_, ..], after)) = page.records_around(first.key, last.key) else {
+                    return false;
+                };
+                let later = (!after.is_empty()).then(|| StoredPage::from_records(after));
                 if later.is_some() {
-                    retained.bytes += retained.held_of_page(page);
-                    *page = StoredPage::copy(before);
+                    retained.bytes += retained.held_page_bytes(page);
+                    *page = StoredPage::from_records(before);
                 }
-                let separator = separators::between(page.last_key(), first.key);
-                self.insert_after(at, &separator, Child::Page(StoredPage::of(pairs)));
+                let separator = separators::shortest_between(page.last_key(), first.key);
+                self.insert_after(at, &separator, Child::Page(StoredPage::from_pairs(pairs)));
                 if let Some(later) = later {
                     self.insert_after(
                         at + 1,
-                        &separators::between(last.key, later.first_key()),
+                        &separators::shortest_between(last.key, later.first_key()),
                         Child::Page(later),
                     );
                 }

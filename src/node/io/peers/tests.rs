@@ -28,7 +28,7 @@ fn offered() -> (SnapshotOffer, Bytes) {
     let (fs, dir) = (ModelFs::new(2), Path::new("/theirs"));
     fs.create_dir_all(dir).unwrap();
     let mut map = StateMachine::new(Limits::default());
-    (1..=5).for_each(|at| map.skip(Position::new(at, 1)));
+    (1..=5).for_each(|at| map.skip_entry(Position::new(at, 1)));
     let membership = Membership { voters: [NodeId(1), NodeId(2)].into() };
     let header = Header { position: map.applied(), cluster: CLUSTER, membership: membership.clone() };
     let mut writer = Writer::create(fs.clone(), dir, header).unwrap();

@@ -50,13 +50,15 @@ impl KeySet {
     }
 
     fn has_key_in(&self, range: &Keys) -> bool {
-        let mut from_first = self.keys.range::<[u8], _>((Bound::Included(range.first()), Bound::Unbounded));
+        let mut from_first =
+            self.keys.range::<[u8], _>((Bound::Included(range.start_key()), Bound::Unbounded));
         from_first.next().is_some_and(|key| range.contains(key))
     }
 
     fn overlaps(&self, other: &Self) -> bool {
-        let overlap =
-            |ours: &Keys, theirs: &Keys| ours.contains(theirs.first()) || theirs.contains(ours.first());
+        let overlap = |ours: &Keys, theirs: &Keys| {
+            ours.contains(theirs.start_key()) || theirs.contains(ours.start_key())
+        };
         other.keys.iter().any(|key| self.keys.contains(key))
             || self.ranges.iter().any(|ours| other.has_key_in(ours))
             || other

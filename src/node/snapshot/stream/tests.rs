@@ -49,7 +49,8 @@ impl Member {
     }
 
     fn apply(&mut self, request: Request) {
-        let (mut map, position) = (self.map.blocking(), Position::new(self.map.applied_index().0 + 1, 1));
+        let (mut map, position) =
+            (self.map.blocking_clone(), Position::new(self.map.applied_index().0 + 1, 1));
         map.apply(position, Proposal { at: LogTime(0), request }).unwrap();
         self.map = map;
     }
@@ -123,8 +124,8 @@ fn a_stream_of_changes_has_these_bytes_and_completes_the_members_tables() {
         bytes[snapshot.length as usize..],
         [&records[..], &crc32fast::hash(records).to_le_bytes()].concat()
     );
-    assert!(map.can_stack_on(&member.map) && !map.can_stack_on(&Member::new(3).map));
-    map.stack_on(&member.map);
+    assert!(map.can_stack_on_tables_of(&member.map) && !map.can_stack_on_tables_of(&Member::new(3).map));
+    map.stack_on_tables_of(&member.map);
     assert_eq!(map.digest().unwrap(), leader.map.digest().unwrap());
 }
 

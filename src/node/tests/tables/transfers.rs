@@ -27,7 +27,7 @@ fn the_table_of_a_snapshot_that_comes_too_late_is_unlinked() {
     let (leader, follower) = (large.leader, (large.leader + 1) % 3);
     let ((fs, dir), mut map) = (large.disks[follower].clone(), StateMachine::new(Limits::default()));
     let (needed, configuration) = (dir.list().unwrap(), large.replica(leader).raft().configuration().clone());
-    map.skip(Position::new(1, 1));
+    map.skip_entry(Position::new(1, 1));
     let snapshot = jobs::write(&fs, Path::new(DIR), CLUSTER, &map.image(), &configuration, None).unwrap();
     map.freeze();
     map.replace_frozen(&dir.receive(TableName { after: 0, through: 1 }, 0).unwrap().publish().unwrap());

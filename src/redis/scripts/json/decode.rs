@@ -41,19 +41,19 @@ pub(super) fn decode(
     if text.get(..2).is_some_and(|first| first.contains(&0)) {
         return Err(JsonFailure::Invalid("JSON parser does not support UTF-16 or UTF-32".into()));
     }
-    budget.spend(text.len() as u64 / STEP_BYTES)?;
+    budget.spend_steps(text.len() as u64 / STEP_BYTES)?;
     let takes_any_number = settings.raw_get("decode_invalid_numbers")?;
     let mut decoder = Decoder { lua, budget, text, takes_any_number, start: 0, at: 0 };
-    let value = decoder.value(DEPTH_MAX.min(settings.raw_get("decode_max_depth")?))?;
-    match decoder.token()? {
+    let value = decoder.read_value(DEPTH_MAX.min(settings.raw_get("decode_max_depth")?))?;
+    match decoder.next_token()? {
         Token::End => Ok(value),
-        other => Err(decoder.expected("the end", &other)),
+        other => Err(decoder.unexpected_token_error("the end", &other)),
     }
 }
 
 impl Decoder<'_> {
-    fn value(&mut self, depth_max: usize) -> Result<LuaValue, JsonFailure> {
-        let (mut open, mut token) = (Vec::new(), self.token()?);
+    fn read_value(&mut self, depth_max: usize) -> Result<LuaValue, JsonFailure> {
+        let (mut open, mut token) = (Vec::new(), self.next_token()?);
         loop {
             let mut value = match token {
                 Token::Value(value) => value,
@@ -63,7 +63,7 @@ impl Decoder<'_> {
                     return Err(JsonFailure::Invalid(why));
                 }
                 Token::Mark(bracket @ (b'[' | b'{')) => {
-                    match (bracket, self.lua.create_table()?, self.token()?) {
+                    match (bracket, self.lua.create_table()?, self.next_token()?) {
                         (b'[', table, Token::Mark(b']')) | (b'{', table, Token::Mark(b'}')) => {
                             LuaValue::Table(table)
                         }
@@ -73,16 +73,18 @@ impl Decoder<'_> {
                             continue;
                         }
                         (_, table, first) => {
-                            open.push(OpenTable::Object(table, self.key(first)?));
-                            token = self.token()?;
+                            open.push(OpenTable::Object(table, self.read_object_key(first)?));
+                            token = self.next_token()?;
                             continue;
                         }
                     }
                 }
-                other => return Err(self.expected("value", &other)),
+                other => return Err(self.unexpected_token_error("value", &other)),
             };
             while let Some(mut innermost) = open.pop() {
-                let Some(ended) = self.store(&mut innermost, std::mem::take(&mut value))? else {
+                let Some(ended) =
+                    self.store_and_read_separator(&mut innermost, std::mem::take(&mut value))?
+                else {
                     open.push(innermost);
                     break;
                 };
@@ -91,28 +93,34 @@ impl Decoder<'_> {
             if open.is_empty() {
                 return Ok(value);
             }
-            token = self.token()?;
+            token = self.next_token()?;
         }
     }
 
     /// Stores a value, and reads up to the table's next one. Returns the table if it has no more.
-    fn store(&mut self, open: &mut OpenTable, value: LuaValue) -> Result<Option<LuaTable>, JsonFailure> {
-        self.budget.spend(VALUE_STEPS)?;
+    fn store_and_read_separator(
+        &mut self,
+        open: &mut OpenTable,
+        value: LuaValue,
+    ) -> Result<Option<LuaTable>, JsonFailure> {
+        self.budget.spend_steps(VALUE_STEPS)?;
         match open {
             OpenTable::Array(table, index) => {
                 table.raw_set(*index, value)?;
-                match self.token()? {
+                match self.next_token()? {
                     Token::Mark(b']') => return Ok(Some(table.clone())),
                     Token::Mark(b',') => *index += 1,
-                    other => return Err(self.expected("comma or array end", &other)),
+                    other => return Err(self.unexpected_token_error("comma or array end", &other)),
                 }
             }
             OpenTable::Object(table, key) => {
                 table.raw_set(&*key, value)?;
-                match self.token()? {
+                match self.next_token()? {
                     Token::Mark(b'}') => return Ok(Some(table.clone())),
-                    Token::Mark(b',') => *key = self.token().and_then(|token| self.key(token))?,
-                    other => return Err(self.expected("comma or object end", &other)),
+                    Token::Mark(b',') => {
+                        *key = self.next_token().and_then(|token| self.read_object_key(token))?
+                    }
+                    other => return Err(self.unexpected_token_error("comma or object end", &other)),
                 }
             }
         }
@@ -120,32 +128,33 @@ impl Decoder<'_> {
     }
 
     /// Also reads the colon.
-    fn key(&mut self, token: Token) -> Result<LuaValue, JsonFailure> {
+    fn read_object_key(&mut self, token: Token) -> Result<LuaValue, JsonFailure> {
         let Token::Value(key @ LuaValue::String(_)) = token else {
-            return Err(self.expected("object key string", &token));
+            return Err(self.unexpected_token_error("object key string", &token));
         };
-        match self.token()? {
+        match self.next_token()? {
             Token::Mark(b':') => Ok(key),
-            other => Err(self.expected("colon", &other)),
+            other => Err(self.unexpected_token_error("colon", &other)),
         }
     }
 
-    fn token(&mut self) -> Result<Token, JsonFailure> {
-        self.budget.spend(1)?;
+    fn next_token(&mut self) -> Result<Token, JsonFailure> {
+        self.budget.spend_steps(1)?;
         self.at += self.text[self.at..].iter().take_while(|byte| b" \t\n\r".contains(byte)).count();
         self.start = self.at;
         let rest = &self.text[self.at..];
         let (token, length) = match rest {
             [] | [0, ..] => (Token::End, 0),
             [mark @ (b'{' | b'}' | b'[' | b']' | b':' | b','), ..] => (Token::Mark(*mark), 1),
-            [b'"', ..] => return self.string(),
+            [b'"', ..] => return self.read_string(),
             _ if rest.starts_with(b"true") => (Token::Value(LuaValue::Boolean(true)), 4),
             _ if rest.starts_with(b"false") => (Token::Value(LuaValue::Boolean(false)), 5),
             _ if rest.starts_with(b"null") => (Token::Value(LuaValue::NULL), 4),
             [first, ..] => {
                 let (is_usual, is_beyond) =
-                    (matches!(first, b'-' | b'0'..=b'9'), number::is_beyond_json(rest));
-                match number::read(rest).filter(|_| if is_beyond { self.takes_any_number } else { is_usual })
+                    (matches!(first, b'-' | b'0'..=b'9'), number::is_non_json_number(rest));
+                match number::strtod(rest)
+                    .filter(|_| if is_beyond { self.takes_any_number } else { is_usual })
                 {
                     Some((number, length)) => (Token::Value(LuaValue::Number(number)), length),
                     None if is_usual || is_beyond && self.takes_any_number => {
@@ -159,7 +168,7 @@ impl Decoder<'_> {
         Ok(token)
     }
 
-    fn string(&mut self) -> Result<Token, JsonFailure> {
+    fn read_string(&mut self) -> Result<Token, JsonFailure> {
         let mut bytes = Vec::new();
         self.at += 1;
         let why = loop {
@@ -167,7 +176,7 @@ impl Decoder<'_> {
             let plain = rest.iter().position(|byte| matches!(byte, 0 | b'"' | b'\\')).unwrap_or(rest.len());
             bytes.extend_from_slice(&rest[..plain]);
             self.at += plain;
-            self.budget.spend(1)?;
+            self.budget.spend_steps(1)?;
             let (character, length) = match &rest[plain..] {
                 [b'"', ..] => {
                     self.at += 1;
@@ -179,7 +188,7 @@ impl Decoder<'_> {
                 [b'\\', b't', ..] => ('\t', 2),
                 [b'\\', b'n', ..] => ('\n', 2),
                 [b'\\', b'r', ..] => ('\r', 2),
-                escape @ [b'\\', b'u', ..] => match unicode(escape) {
+                escape @ [b'\\', b'u', ..] => match decode_unicode_escape(escape) {
                     Some(character) => (character, 6 * character.len_utf16()),
                     None => break "invalid unicode escape code",
                 },
@@ -193,7 +202,7 @@ impl Decoder<'_> {
         Ok(Token::Invalid(why))
     }
 
-    fn expected(&self, what: &str, found: &Token) -> JsonFailure {
+    fn unexpected_token_error(&self, what: &str, found: &Token) -> JsonFailure {
         let found = match found {
             Token::Mark(b'{') => "T_OBJ_BEGIN",
             Token::Mark(b'}') => "T_OBJ_END",
@@ -213,7 +222,7 @@ impl Decoder<'_> {
 }
 
 /// The character of an escape `\uXXXX`, or of two that are a surrogate pair.
-fn unicode(text: &[u8]) -> Option<char> {
+fn decode_unicode_escape(text: &[u8]) -> Option<char> {
     let unit = |escape: &[u8]| {
         let digits = escape.strip_prefix(b"\\u")?;
         digits.iter().try_fold(0, |unit, digit| Some(unit << 4 | char::from(*digit).to_digit(16)? as u16))

@@ -48,20 +48,20 @@ pub(super) fn encode(
                     depth_max + 1
                 )));
             }
-            Some(value) => open.extend(encoder.begin(value)?),
+            Some(value) => open.extend(encoder.begin_value(value)?),
             None => drop(open.pop()),
         }
         let Some(innermost) = open.last_mut() else {
             return Ok(LuaValue::String(lua.create_string(encoder.text)?));
         };
-        due = encoder.advance(innermost)?;
+        due = encoder.next_table_value(innermost)?;
     }
 }
 
 impl Encoder<'_> {
     /// Writes a value, but of a table only its bracket.
-    fn begin(&mut self, value: LuaValue) -> Result<Option<OpenTable>, JsonFailure> {
-        self.budget.spend(VALUE_STEPS)?;
+    fn begin_value(&mut self, value: LuaValue) -> Result<Option<OpenTable>, JsonFailure> {
+        self.budget.spend_steps(VALUE_STEPS)?;
         match value {
             LuaValue::Table(table) => {
                 let length = self.array_length(&table)?;
@@ -71,16 +71,18 @@ impl Encoder<'_> {
                     _ => OpenTable::Array { table, written: 0, length },
                 }));
             }
-            LuaValue::String(text) => self.string(&text.as_bytes())?,
+            LuaValue::String(text) => self.write_string(&text.as_bytes())?,
             LuaValue::Boolean(truth) => self.write(if truth { b"true" } else { b"false" })?,
             value if value.is_nil() || value.is_null() => self.write(b"null")?,
-            value => self.number(as_number(&value).ok_or_else(|| unfit(&value, "type not supported"))?)?,
+            value => self.write_number(
+                as_number(&value).ok_or_else(|| cannot_serialise_error(&value, "type not supported"))?,
+            )?,
         }
         Ok(None)
     }
 
     /// Writes what comes before the table's next value and returns that value, or else writes the table's end.
-    fn advance(&mut self, open: &mut OpenTable) -> Result<Option<LuaValue>, JsonFailure> {
+    fn next_table_value(&mut self, open: &mut OpenTable) -> Result<Option<LuaValue>, JsonFailure> {
         match open {
             OpenTable::Array { written, length, .. } if written == length => self.write(b"]").map(|()| None),
             OpenTable::Array { table, written, .. } => {
@@ -96,7 +98,7 @@ impl Encoder<'_> {
                     return self.write(b"}").map(|()| None);
                 }
                 self.write(if is_first { b"" } else { b"," })?;
-                self.key(key).map(|()| Some(value.1))
+                self.write_key(key).map(|()| Some(value.1))
             }
         }
     }
@@ -105,7 +107,7 @@ impl Encoder<'_> {
     fn array_length(&self, table: &LuaTable) -> Result<usize, JsonFailure> {
         let (mut length, mut items) = (0, 0_usize);
         for pair in table.pairs::<LuaValue, LuaValue>() {
-            self.budget.spend(VALUE_STEPS / 2)?;
+            self.budget.spend_steps(VALUE_STEPS / 2)?;
             match as_number(&pair?.0) {
                 Some(key) if key.fract() == 0.0 && (1.0..=f64::from(i32::MAX)).contains(&key) => {
                     (length, items) = (length.max(key as usize), items + 1);
@@ -125,36 +127,39 @@ impl Encoder<'_> {
         }
     }
 
-    fn key(&mut self, key: &LuaValue) -> Result<(), JsonFailure> {
-        self.budget.spend(VALUE_STEPS)?;
+    fn write_key(&mut self, key: &LuaValue) -> Result<(), JsonFailure> {
+        self.budget.spend_steps(VALUE_STEPS)?;
         if let LuaValue::String(text) = key {
-            self.string(&text.as_bytes())?;
+            self.write_string(&text.as_bytes())?;
             return self.write(b":");
         }
-        let number = as_number(key).ok_or_else(|| unfit(key, "table key must be a number or string"))?;
+        let number = as_number(key)
+            .ok_or_else(|| cannot_serialise_error(key, "table key must be a number or string"))?;
         self.write(b"\"")?;
-        self.number(number)?;
+        self.write_number(number)?;
         self.write(b"\":")
     }
 
-    fn number(&mut self, number: f64) -> Result<(), JsonFailure> {
+    fn write_number(&mut self, number: f64) -> Result<(), JsonFailure> {
         if number.is_finite() {
-            self.budget.spend(VALUE_STEPS)?;
-            return self.write(number::print(number, self.digits).as_bytes());
+            self.budget.spend_steps(VALUE_STEPS)?;
+            return self.write(number::format_like_printf_g(number, self.digits).as_bytes());
         }
         match self.settings.raw_get("encode_invalid_numbers")? {
-            LuaValue::Boolean(false) => Err(unfit(&LuaValue::Number(number), "must not be NaN or Inf")),
+            LuaValue::Boolean(false) => {
+                Err(cannot_serialise_error(&LuaValue::Number(number), "must not be NaN or Inf"))
+            }
             LuaValue::Boolean(true) => self.write(number.to_string().to_ascii_lowercase().as_bytes()),
             _ => self.write(b"null"),
         }
     }
 
-    fn string(&mut self, mut rest: &[u8]) -> Result<(), JsonFailure> {
-        self.budget.spend(rest.len() as u64 / STEP_BYTES)?;
+    fn write_string(&mut self, mut rest: &[u8]) -> Result<(), JsonFailure> {
+        self.budget.spend_steps(rest.len() as u64 / STEP_BYTES)?;
         self.write(b"\"")?;
         while let Some(at) = rest.iter().position(|byte| matches!(byte, ..b' ' | b'"' | b'/' | b'\\' | 0x7f))
         {
-            self.budget.spend(1)?;
+            self.budget.spend_steps(1)?;
             self.write(&rest[..at])?;
             match rest[at] {
                 0x08 => self.write(b"\\b")?,
@@ -185,7 +190,7 @@ fn as_number(value: &LuaValue) -> Option<f64> {
     value.as_number().or(value.as_integer().map(|integer| integer as f64))
 }
 
-fn unfit(value: &LuaValue, why: &str) -> JsonFailure {
+fn cannot_serialise_error(value: &LuaValue, why: &str) -> JsonFailure {
     let kind = if value.is_null() { "userdata" } else { value.type_name() };
     JsonFailure::Invalid(format!("Cannot serialise {kind}: {why}"))
 }

@@ -11,7 +11,7 @@ use mlua::IntoLuaMulti;
 use mlua::prelude::{Lua, LuaFunction, LuaMultiValue, LuaResult, LuaTable, LuaValue};
 
 use super::budget::{BudgetExceeded, ScriptBudget};
-use super::sandbox::{LuaModule, metered};
+use super::sandbox::{LuaModule, metered_function};
 
 /// The deepest nesting, whatever a script sets. Each level holds two of the 8,000 references that Rust can have into a state.
 const DEPTH_MAX: usize = 2_000;
@@ -42,20 +42,23 @@ impl From<BudgetExceeded> for JsonFailure {
 type LuaBuiltins = (LuaFunction, LuaFunction, LuaFunction, LuaFunction, LuaFunction);
 
 /// A new table `cjson`, with the default settings.
-pub(super) fn load(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuiltins) -> LuaResult<LuaTable> {
-    let encode =
-        metered(lua, budget, |lua, budget, (value, settings, next): (LuaValue, LuaTable, LuaFunction)| {
-            results(lua, encode::encode(lua, budget, value, &settings, &next))
-        })?;
-    let decode = metered(lua, budget, |lua, budget, (text, settings): (mlua::String, LuaTable)| {
-        results(lua, decode::decode(lua, budget, &text.as_bytes(), &settings))
+pub(super) fn load_cjson(lua: &Lua, budget: &Arc<ScriptBudget>, basics: LuaBuiltins) -> LuaResult<LuaTable> {
+    let encode = metered_function(
+        lua,
+        budget,
+        |lua, budget, (value, settings, next): (LuaValue, LuaTable, LuaFunction)| {
+            to_pcall_results(lua, encode::encode(lua, budget, value, &settings, &next))
+        },
+    )?;
+    let decode = metered_function(lua, budget, |lua, budget, (text, settings): (mlua::String, LuaTable)| {
+        to_pcall_results(lua, decode::decode(lua, budget, &text.as_bytes(), &settings))
     })?;
     let (error, next, select, tonumber, kind) = basics;
     LIBRARY.load(lua)?.call((encode, decode, LuaValue::NULL, error, next, select, tonumber, kind))
 }
 
 /// As those of `pcall`.
-fn results(lua: &Lua, outcome: Result<LuaValue, JsonFailure>) -> LuaResult<LuaMultiValue> {
+fn to_pcall_results(lua: &Lua, outcome: Result<LuaValue, JsonFailure>) -> LuaResult<LuaMultiValue> {
     match outcome {
         Ok(value) => (true, value).into_lua_multi(lua),
         Err(JsonFailure::Invalid(why)) => (false, why).into_lua_multi(lua),

@@ -1,57 +1,58 @@
 //! Numbers as C prints and reads them.
 
 /// `%.{digits}g` of a finite number.
-pub(super) fn print(number: f64, digits: usize) -> String {
+pub(super) fn format_like_printf_g(number: f64, digits: usize) -> String {
     let scientific = format!("{number:.*e}", digits.saturating_sub(1));
     let (mantissa, exponent) = scientific.split_once('e').unwrap_or((&scientific, "0"));
     let exponent: i64 = exponent.parse().unwrap_or(0);
     match usize::try_from(digits as i64 - 1 - exponent) {
-        Ok(decimals) if exponent >= -4 => trimmed(&format!("{number:.decimals$}")).into(),
-        Ok(_) | Err(_) => format!("{}e{exponent:+03}", trimmed(mantissa)),
+        Ok(decimals) if exponent >= -4 => trim_fraction_zeros(&format!("{number:.decimals$}")).into(),
+        Ok(_) | Err(_) => format!("{}e{exponent:+03}", trim_fraction_zeros(mantissa)),
     }
 }
 
-fn trimmed(number: &str) -> &str {
+fn trim_fraction_zeros(number: &str) -> &str {
     if number.contains('.') { number.trim_end_matches('0').trim_end_matches('.') } else { number }
 }
 
 /// Whether `text` begins with what C may read as a number, and JSON does not.
-pub(super) fn is_beyond_json(text: &[u8]) -> bool {
+pub(super) fn is_non_json_number(text: &[u8]) -> bool {
     let unsigned = text.strip_prefix(b"-").unwrap_or(text);
     text.starts_with(b"+")
         || matches!(unsigned, [b'0', b'x' | b'X' | b'0'..=b'9', ..])
-        || begins(unsigned, "inf")
-        || begins(unsigned, "nan")
+        || starts_with_ignoring_case(unsigned, "inf")
+        || starts_with_ignoring_case(unsigned, "nan")
 }
 
 /// `strtod`: the number at the start of `text`, and its length.
-pub(super) fn read(text: &[u8]) -> Option<(f64, usize)> {
+pub(super) fn strtod(text: &[u8]) -> Option<(f64, usize)> {
     let sign = usize::from(matches!(text, [b'+' | b'-', ..]));
     let unsigned = &text[sign..];
-    let (size, length) = match ["infinity", "inf", "nan"].into_iter().find(|word| begins(unsigned, word)) {
-        Some(word) => (word.parse().ok()?, word.len()),
-        None => hexadecimal(unsigned).or_else(|| decimal(unsigned))?,
-    };
+    let (size, length) =
+        match ["infinity", "inf", "nan"].into_iter().find(|word| starts_with_ignoring_case(unsigned, word)) {
+            Some(word) => (word.parse().ok()?, word.len()),
+            None => read_hexadecimal(unsigned).or_else(|| read_decimal(unsigned))?,
+        };
     Some((if text.starts_with(b"-") { -size } else { size }, sign + length))
 }
 
-fn begins(text: &[u8], word: &str) -> bool {
+fn starts_with_ignoring_case(text: &[u8], word: &str) -> bool {
     text.get(..word.len()).is_some_and(|start| start.eq_ignore_ascii_case(word.as_bytes()))
 }
 
-fn decimal(text: &[u8]) -> Option<(f64, usize)> {
-    let (whole, fraction) = mantissa(text, u8::is_ascii_digit)?;
-    let length = whole + fraction + exponent(&text[whole + fraction..], "e");
+fn read_decimal(text: &[u8]) -> Option<(f64, usize)> {
+    let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_digit)?;
+    let length = whole + fraction + exponent_length(&text[whole + fraction..], "e");
     Some((str::from_utf8(&text[..length]).ok()?.parse().ok()?, length))
 }
 
-fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
-    let text = text.get(2..).filter(|_| begins(text, "0x"))?;
-    let (whole, fraction) = mantissa(text, u8::is_ascii_hexdigit)?;
+fn read_hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
+    let text = text.get(2..).filter(|_| starts_with_ignoring_case(text, "0x"))?;
+    let (whole, fraction) = mantissa_lengths(text, u8::is_ascii_hexdigit)?;
     let (digits, rest) = text.split_at(whole + fraction);
     let digits = digits.iter().filter_map(|digit| char::from(*digit).to_digit(16));
     let size = digits.fold(0.0, |size, digit| size * 16.0 + f64::from(digit));
-    let exponent = exponent(rest, "p");
+    let exponent = exponent_length(rest, "p");
     let power: f64 =
         rest.get(1..exponent).and_then(|power| str::from_utf8(power).ok()?.parse().ok()).unwrap_or(0.0);
     let scale = (power - 4.0 * fraction.saturating_sub(1) as f64).exp2();
@@ -59,7 +60,7 @@ fn hexadecimal(text: &[u8]) -> Option<(f64, usize)> {
 }
 
 /// The lengths of the whole part, and of the fraction with its point. `None` if neither has a digit.
-fn mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
+fn mantissa_lengths(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
     let digits = |text: &[u8]| text.iter().take_while(|byte| is_digit(byte)).count();
     let whole = digits(text);
     let fraction = text[whole..].strip_prefix(b".").map_or(0, |rest| 1 + digits(rest));
@@ -67,8 +68,8 @@ fn mantissa(text: &[u8], is_digit: fn(&u8) -> bool) -> Option<(usize, usize)> {
 }
 
 /// The length of the exponent at the start of `text`, with its letter; 0 if there is none.
-fn exponent(text: &[u8], letter: &str) -> usize {
+fn exponent_length(text: &[u8], letter: &str) -> usize {
     let head = 1 + usize::from(matches!(text, [_, b'+' | b'-', ..]));
     let digits = text.iter().skip(head).take_while(|byte| byte.is_ascii_digit()).count();
-    if begins(text, letter) && digits > 0 { head + digits } else { 0 }
+    if starts_with_ignoring_case(text, letter) && digits > 0 { head + digits } else { 0 }
 }

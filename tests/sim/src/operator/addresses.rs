@@ -139,11 +139,11 @@ impl World {
         let replica = |at: usize| Some(&self.nodes[at].life.as_ref().filter(|_| self.answers(at))?.replica);
         let reported = |at: &usize| Some((self.nodes[*at].config.id, replica(*at)?.membership().addresses()));
         let reported = places.iter().filter_map(reported).collect();
-        let found = init_addresses::to_dial(request, &reported).into_iter().filter_map(|address| {
+        let found = init_addresses::addresses_to_dial(request, &reported).into_iter().filter_map(|address| {
             let there = replica(place(address.socket()?))?;
             Some((address, there.membership().info(there.raft())))
         });
-        match init_addresses::check(request, &reported, &found.collect()) {
+        match init_addresses::check_reported_addresses(request, &reported, &found.collect()) {
             Ok(None) => {}
             Ok(Some(_)) => return false,
             Err(_) => {

@@ -131,7 +131,7 @@ impl World {
             let info = replica.map(|replica| replica.membership().info(replica.raft()));
             (self.nodes[*at].config.id, (address(*at).into(), info.ok_or_else(|| "no answer".to_owned())))
         };
-        match init_plan::next(&places.iter().map(inspected).collect()) {
+        match init_plan::next_init_step(&places.iter().map(inspected).collect()) {
             Ok(InitStep::Bootstrap(request)) if !self.passes_address_check(&places, &request) => {}
             Ok(InitStep::Bootstrap(request)) => {
                 let late = self.aftermath.time(Duration::from_millis(1), Duration::from_secs(3));
