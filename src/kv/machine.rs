@@ -34,7 +34,7 @@ use crate::codec::CodecError;
 ///
 /// let mut map = StateMachine::new(Limits::default());
 /// let owner = Owner([7; 16]);
-/// map.skip(Position::new(1, 1)); // the bootstrap entry
+/// map.skip_entry(Position::new(1, 1)); // the bootstrap entry
 /// map.apply(Position::new(2, 1), Proposal { at: LogTime(0), request: Request::Open { owner } })?;
 /// let command = Command::Put { key: Bytes::from("colour"), value: Bytes::from("green") };
 /// let write = Write { id: RequestId { session: SessionId(2), sequence: 1, acked_below: 1 }, command };

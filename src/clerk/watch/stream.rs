@@ -48,7 +48,7 @@ impl Clerk {
     /// ```
     ///
     /// # Errors
-    /// As [`get`](Self::get). [`Error::Unsupported`]: the member that was asked is too old.
+    /// As [`get`](Self::get). [`Error::Unsupported`](crate::Error::Unsupported): the member that was asked is too old.
     pub async fn watch(&self, keys: Keys, after: Option<u64>) -> Result<Watch> {
         let mut bound = self.with_one_cluster();
         let now = bound.applied_index_for(self.reads).await?;
@@ -107,7 +107,7 @@ impl Watch {
     ///
     /// # Errors
     /// No server can be asked any more: the map is closed, the client's only node or its runtime has stopped, or the servers
-    /// refuse its certificate ([`Error::NotConnected`]). An outage is not an error.
+    /// refuse its certificate ([`Error::NotConnected`](crate::Error::NotConnected)). An outage is not an error.
     pub async fn next(&mut self) -> Result<Event> {
         let next = std::future::poll_fn(|context| Pin::new(&mut *self).poll_next(context));
         next.await.unwrap_or_else(|| Err(self.deliveries.error_after_end()))

@@ -208,7 +208,7 @@ impl StateMachine {
         self.lacks_tables_through() <= older.tables().last().map_or(0, |newest| newest.name().through)
     }
 
-    /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on).
+    /// Takes the tables that this map lacks from `older`, an earlier state of the same log that [has them](Self::can_stack_on_tables_of).
     pub fn stack_on_tables_of(&mut self, older: &Self) {
         let is_lacking = |table: &&Table| table.name().after < self.lacks_tables_through();
         let tables = older.tables().iter().filter(is_lacking).chain(self.tables()).cloned().collect();

@@ -55,10 +55,10 @@ pub enum RestoreError {
 /// A streaming decoder of a snapshot's content. Holds the state so far and buffers at most one record.
 ///
 /// ```
-/// use raftmap::kv::{Limits, Restore, StateMachine};
+/// use raftmap::kv::{Limits, SnapshotDecoder, StateMachine};
 ///
 /// let map = StateMachine::new(Limits::default());
-/// let mut restore = Restore::new();
+/// let mut restore = SnapshotDecoder::new();
 /// for chunk in map.image().chunks() {
 ///     restore.feed(&chunk?)?;
 /// }
